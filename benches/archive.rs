@@ -1,14 +1,16 @@
-//! What sending the log to a site costs a cluster under `pgbench -c8`, and what it is worth.
+//! Benchmark of WAL archiving under `pgbench -c8`: its overhead, and the RPO that it achieves.
 //!
-//! - `commits`: transactions a second while the log is sent, and while the processes that send it stand still.
-//! - `lost`: how old the newest commit is that comes back, if all nodes are lost at any moment. Each time the site is
-//!   copied as it is in that moment, and restored later.
-//! - `takeovers`: the site goes away, the primary is killed, the site comes back. In the end every acknowledged row has to
-//!   come back from a backup of before the first one.
+//! - `commits`: transactions per second with archiving running, and with the backup processes
+//!   frozen.
+//! - `lost`: age of the newest recoverable commit if all nodes are lost at an arbitrary moment.
+//!   Each run copies the repository as it is at that moment and restores it later.
+//! - `takeovers`: the repository becomes unavailable, the primary is killed, and the repository
+//!   returns. At the end, every acknowledged row must be recoverable from a backup taken before the
+//!   first failover.
 //!
 //! `cargo bench --bench archive -- lost --runs 50`
 
-// Real processes take real time.
+// Benchmarks drive real processes, so they use the real clock.
 #![allow(clippy::disallowed_methods)]
 
 use std::fs;
@@ -29,19 +31,19 @@ enum Case {
     Takeovers,
 }
 
-/// Measures the archive of a cluster.
+/// Benchmarks WAL archiving.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// What to measure.
+    /// Cases to measure.
     #[arg(default_values = ["commits", "lost", "takeovers"])]
     cases: Vec<Case>,
-    /// How often.
+    /// Number of runs.
     #[arg(long, default_value_t = 7)]
     runs: u64,
-    /// For how many seconds the site is away before a takeover.
+    /// Seconds for which the repository is unavailable before each failover.
     #[arg(long, default_value_t = 30)]
     away: u64,
-    /// Given by cargo.
+    /// Passed by cargo.
     #[arg(long, hide = true)]
     bench: bool,
 }
@@ -81,12 +83,12 @@ impl Bench {
         .await;
     }
 
-    /// The processes that look after backups.
+    /// Returns the backup scheduler process of each node.
     fn keepers(&self) -> Vec<Proc> {
         self.cluster.nodes.iter().map(|node| node.keeper().expect("it runs")).collect()
     }
 
-    /// Nothing is sent meanwhile.
+    /// Runs `work` with the backup schedulers frozen, so that no WAL is uploaded.
     async fn frozen<T>(&self, work: impl Future<Output = T>) -> T {
         let keepers = self.keepers();
         for keeper in &keepers {
@@ -126,11 +128,11 @@ impl Bench {
         let writer = self.cluster.writer(Mode::Held);
         let mut losses = Vec::new();
         for run in 0..runs {
-            // So that no restore has much to replay.
+            // Regular backups limit the WAL that each restore must replay.
             if run % 5 == 0 {
                 self.back_up().await;
             }
-            // Moments are spread evenly over the second between two sendings.
+            // Spread the samples evenly over the one-second upload interval.
             rest(Duration::from_millis(1000 + run * 618 % 1000)).await;
             let copy = restored::place();
             let at =
@@ -164,7 +166,7 @@ impl Bench {
             cluster.new_epoch(epoch).await;
             cluster.rows_flow(10).await;
             fs::rename(&gone, self.site()).expect("a site");
-            // Every other time the next primary is lost before it has sent anything.
+            // In every other run, the new primary is killed before it has uploaded anything.
             if run % 2 == 1 {
                 restored::is_sent(cluster).await;
                 tell(&format!("{} takeovers", run + 1));
@@ -181,7 +183,7 @@ impl Bench {
     }
 }
 
-/// Objects never change, so links to them are a copy.
+/// Copies a repository with hard links, which is safe because its objects are immutable.
 fn link(site: &Path, into: &Path) {
     assert!(Command::new("cp").arg("-al").args([site, into]).status().expect("cp").success());
 }
@@ -191,7 +193,8 @@ fn main() {
     let mut table = Table::new("The archive", &["", &format!("median of {runs} (least to most)")]);
     for case in cases {
         runtime().block_on(async {
-            // The memory of a base backup counts too. Elsewhere a new one would hide a hole.
+            // `commits` includes the memory use of a base backup. In the other cases, a new base
+            // backup would hide a gap in the WAL.
             let bench = Bench::start(matches!(case, Case::Commits).into()).await;
             match case {
                 Case::Commits => bench.commits(runs, &mut table).await,

@@ -1,33 +1,34 @@
-//! Commits a second, and how long they take, beside the same PostgreSQL set up by hand.
+//! Benchmark of commit throughput and latency, compared with the same PostgreSQL set up manually.
 //!
-//! Both sides are a primary and two standbys on this machine, one of two standbys has to confirm
-//! a commit, and `pgbench` talks to the primary directly. What makes the comparison a fair one:
+//! Each side is a primary and two standbys on this machine. One of the two standbys must
+//! acknowledge a commit, and `pgbench` connects directly to the primary. To keep the comparison
+//! fair:
 //!
-//! - The servers by hand take over every setting of the product's primary that somebody has set,
-//!   its encoding and locale, its data checksums, and have a slot for each standby. All settings of
-//!   both are compared, and what differs is printed.
-//! - Each run begins in the same state: history empty, tables vacuumed, a checkpoint on the primary
-//!   and then on the standbys, all of it on disk. So the images of full pages, which are most of
-//!   the log of a short run, are the same.
-//! - The sides are measured in turns, so that what drifts on the machine meets both.
+//! - The baseline copies every explicitly set parameter of the managed primary, its encoding,
+//!   locale and data checksums, and has a slot for each standby. All settings of both sides are
+//!   compared, and differences are printed.
+//! - Each run starts from the same state: history table empty, tables vacuumed, a checkpoint on the
+//!   primary and then on the standbys, everything synced. Full-page images, which make up most of
+//!   the WAL of a short run, are therefore the same.
+//! - The sides are measured alternately, so that drift on the machine affects both.
 //!
-//! Three nodes share the processors here, and so does `pgbench`. With eight clients the processors
-//! are the limit: what three daemons take is missing then, though each node of a real cluster pays
-//! for one daemon only. There are two ways to treat the side that is not measured:
+//! Three nodes and `pgbench` share the CPUs. With eight clients the benchmark is CPU-bound, so it
+//! pays for three daemons, whereas each node of a real cluster pays for one. The side that is not
+//! being measured can be in two states:
 //!
-//! - `stopped`: it does not run at all. Each side is started for its run, warmed up and stopped
-//!   again. The servers by hand have all of the machine, and the product pays for all that it runs.
-//!   This is the ratio that counts.
-//! - `idle`: it runs without load. The daemons run during both, so what remains is what the product
-//!   does to its PostgreSQL: the agent's questions, the heartbeats that it writes, the name space.
-//!   It flatters the product where the processors are the limit.
+//! - `stopped`: each side is started for its run, warmed up and stopped again. The baseline has the
+//!   whole machine, and the product pays for everything that it runs. This is the ratio that
+//!   matters.
+//! - `idle`: it runs without load. The daemons run during both measurements, so only the product's
+//!   effect on its PostgreSQL remains: the agent's queries, its heartbeat writes and the namespace.
+//!   This favors the product when the benchmark is CPU-bound.
 //!
-//! Freezing the idle side is no third way: the product's cannot be frozen without losing its lease,
-//! and to freeze one side only would favour one.
+//! Freezing the other side is not an option: the managed side would lose its lease, and freezing
+//! only the baseline would bias the result.
 //!
 //! `cargo bench --bench commits -- --seconds 10 --runs 7`
 
-// Real processes take real time.
+// Benchmarks drive real processes, so they use the real clock.
 #![allow(clippy::disallowed_methods)]
 
 use std::time::{Duration, Instant};
@@ -40,51 +41,51 @@ use quorate_bench::{machine, rest, runtime, tell};
 use quorate_harness::{Conn, Proc};
 use serde_json::{Value, json};
 
-/// The product's share of the commits by hand that is aimed at.
+/// Target ratio of the product's throughput to the baseline's.
 const SHARE: f64 = 0.98;
 
-/// So many runs of one turn may be repeated because the primary changed in them.
+/// Limit on the runs of one turn that are discarded because the primary changed.
 const SPOILED_MAX: usize = 3;
 
-/// Measures commits in quorum mode, the product's and by hand.
+/// Measures quorum commits, in a managed cluster and in one set up manually.
 #[derive(Debug, Clone, Parser)]
 struct Arguments {
     /// Length of a run, in seconds.
     #[arg(long, default_value_t = 10)]
     seconds: u64,
-    /// Runs of each side, in turns.
+    /// Number of runs per side. The sides alternate.
     #[arg(long, default_value_t = 7)]
     runs: usize,
-    /// Load before the first run after a start, in seconds.
+    /// Warm-up load before the first run after a start, in seconds.
     #[arg(long, default_value_t = 3)]
     warmup: u64,
-    /// Size of the tables: so many times 100,000 accounts.
+    /// Scale factor of pgbench, in units of 100,000 accounts.
     #[arg(long, default_value_t = 10)]
     scale: u32,
-    /// Clients of pgbench; more than one case by commas.
+    /// Numbers of pgbench clients, separated by commas.
     #[arg(long, value_delimiter = ',', default_values_t = [8, 1])]
     clients: Vec<u32>,
     /// Built-in script of pgbench.
     #[arg(long, default_value = "tpcb-like")]
     script: String,
-    /// What the side does that is not measured; more than one by commas.
+    /// States of the side that is not being measured, separated by commas.
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = [Other::Stopped, Other::Idle])]
     other: Vec<Other>,
-    /// Given by cargo.
+    /// Passed by cargo.
     #[arg(long, hide = true)]
     bench: bool,
 }
 
-/// What the side does that is not measured.
+/// State of the side that is not being measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Other {
-    /// It does not run.
+    /// Not running.
     Stopped,
-    /// It runs without load.
+    /// Running without load.
     Idle,
 }
 
-/// What one side showed in one case.
+/// Results of one side in one case.
 #[derive(Debug, Clone, Default)]
 struct Shown {
     tps: Series,
@@ -92,9 +93,9 @@ struct Shown {
     p99_ms: Series,
     wal_per_commit: Series,
     syncs_per_commit: Series,
-    /// Segments of the log that lie ready when a run begins; the server has to make the others.
+    /// Preallocated WAL segments at the start of a run. The server must create any further ones.
     ready_segments: Series,
-    /// Processor time of daemons, guards and inits, in percent of one core.
+    /// CPU time of the daemons, guards and init processes, in percent of one core.
     manager_percent: Series,
 }
 
@@ -110,7 +111,7 @@ impl Shown {
     }
 }
 
-/// One case: how many clients, and what the other side did meanwhile.
+/// Results for one client count and one state of the other side.
 #[derive(Debug, Clone)]
 struct Case {
     other: Other,
@@ -156,7 +157,8 @@ async fn measure(arguments: &Arguments) -> (Vec<Case>, usize) {
     (cases, spoiled)
 }
 
-/// One run of one side in every case. Returns how many runs were spoiled by a change of the primary.
+/// Runs every case once on one side. Returns the number of runs discarded because the primary
+/// changed.
 async fn turn(
     pair: &mut Pair,
     side: Side,
@@ -213,7 +215,6 @@ async fn turn(
     spoiled
 }
 
-/// One run.
 struct Done {
     measured: Measured,
     wal: f64,
@@ -222,12 +223,12 @@ struct Done {
     manager: f64,
 }
 
-/// One run; nothing where the primary changed meanwhile.
+/// Measures one run. Returns `None` if the primary changed during it.
 async fn once(pair: &Pair, side: Side, clients: u32, arguments: &Arguments) -> Option<Done> {
     pair.settle(side).await;
     let before_epoch = epoch(pair, side).await;
     let (endpoint, conn) = (pair.endpoint(side).await, pair.primary(side).await);
-    // What came with the preparation is over: reports of it, and a healthy cluster's look at it.
+    // Let the status reports and health checks that follow the preparation finish.
     rest(Duration::from_secs(1)).await;
     let managers = managers(pair, side);
     let (log, cpu, begun) = (Log::of(&conn).await, cpu(&managers), Instant::now());
@@ -255,11 +256,11 @@ async fn epoch(pair: &Pair, side: Side) -> u64 {
     }
 }
 
-/// What the primary has logged so far (PostgreSQL manual, `pg_stat_wal`).
+/// Cumulative WAL statistics of the primary, from `pg_stat_wal`.
 struct Log {
     bytes: f64,
     syncs: f64,
-    /// Segments behind the current one, of its timeline.
+    /// Preallocated segments after the current one, on the same timeline.
     ready: f64,
 }
 
@@ -275,7 +276,7 @@ impl Log {
     }
 }
 
-/// The product's own processes, on all nodes.
+/// Returns the daemon, guard and init processes of all nodes.
 fn managers(pair: &Pair, side: Side) -> Vec<Proc> {
     if side == Side::Hand {
         return Vec::new();
@@ -296,7 +297,7 @@ fn cpu_since(processes: &[Proc], before: &[Duration]) -> f64 {
     used.sum::<Duration>().as_secs_f64()
 }
 
-/// The median of the ratios of runs that were neighbours: what drifts slowly falls out.
+/// Returns the median ratio of adjacent runs, which cancels slow drift.
 fn paired(product: &Series, hand: &Series) -> f64 {
     Series(product.0.iter().zip(&hand.0).map(|(a, b)| a / b).collect()).median()
 }
@@ -373,7 +374,7 @@ fn row(
     ]
 }
 
-/// What helps to explain a ratio.
+/// Prints secondary metrics that help explain a ratio.
 fn beside(cases: &[Case]) {
     let columns =
         ["", "B of log a commit", "syncs a commit", "segments ready", "daemons, % of a core"];

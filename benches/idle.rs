@@ -1,12 +1,13 @@
-//! What the product takes while nothing happens: memory and processor time of every node.
+//! Benchmark of the memory and CPU use of idle nodes.
 //!
-//! Three nodes on one machine, all members streaming, no client. Memory is read from
-//! `/proc/PID/smaps_rollup`: RSS counts shared pages in full, PSS divides them by their users.
-//! Processor time is user and system time of all threads, as a share of one core.
+//! Three nodes run on one machine, with all members streaming and no clients. Memory is read from
+//! `/proc/PID/smaps_rollup`: RSS counts shared pages in full, and PSS divides them among the
+//! processes that share them. CPU time is the user and system time of all threads, as a share of
+//! one core.
 //!
 //! `cargo bench --bench idle -- --seconds 60`
 
-// Real processes take real time.
+// Benchmarks drive real processes, so they use the real clock.
 #![allow(clippy::disallowed_methods)]
 
 use std::fs;
@@ -18,32 +19,32 @@ use quorate_bench::{machine, rest, runtime, tell};
 use quorate_harness::{Cluster, Node, Options, Proc};
 use serde_json::{Value, json};
 
-/// Targets: MB a node, percent of a core on the leader and on a follower.
+/// Targets: MB per node, and percent of a core on the Raft leader and on a follower.
 const MEMORY_MB: f64 = 30.0;
 const LEADER_PERCENT: f64 = 1.0;
 const FOLLOWER_PERCENT: f64 = 0.5;
 
-/// Measures memory and processor time of idle nodes.
+/// Measures the memory and CPU use of idle nodes.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// How long to measure, in seconds.
+    /// Duration of the measurement, in seconds.
     #[arg(long, default_value_t = 60)]
     seconds: u64,
-    /// How long to wait before, in seconds: for what follows a start.
+    /// Seconds to wait for startup activity to finish before measuring.
     #[arg(long, default_value_t = 20)]
     settle: u64,
-    /// Given by cargo.
+    /// Passed by cargo.
     #[arg(long, hide = true)]
     bench: bool,
 }
 
-/// One process at one moment.
+/// Resource use of one process at one moment.
 #[derive(Debug, Clone, Copy, Default)]
 struct Sample {
     rss_kb: u64,
     pss_kb: u64,
     cpu: Duration,
-    /// How often its threads went to sleep and were woken.
+    /// Number of voluntary context switches of all threads.
     wakeups: u64,
 }
 
@@ -66,7 +67,7 @@ impl Sample {
     }
 }
 
-/// `voluntary_ctxt_switches` of proc_pid_status(5), over all threads of now.
+/// Sums `voluntary_ctxt_switches` from proc_pid_status(5) over the current threads.
 fn wakeups(dir: &str) -> u64 {
     let threads = fs::read_dir(format!("{dir}/task")).into_iter().flatten().flatten();
     let count = |thread: fs::DirEntry| -> Option<u64> {
@@ -77,7 +78,7 @@ fn wakeups(dir: &str) -> u64 {
     threads.filter_map(count).sum()
 }
 
-/// The processes of a node that are the product's own, and those of PostgreSQL.
+/// Returns a node's Quorate processes and its PostgreSQL processes.
 fn processes(node: &Node) -> (Vec<(&'static str, Proc)>, Vec<Proc>) {
     let tree = node.tree();
     let ours = vec![("hanode", node.daemon()), ("guard", tree.guard), ("init", tree.init)];
@@ -136,7 +137,8 @@ async fn measure(cluster: &Cluster, arguments: &Arguments) {
             sum.pss_kb += now.pss_kb;
             sum.cpu += used;
         }
-        // What the agent's questions cost there is in it: an idle PostgreSQL takes next to nothing.
+        // This is mostly the cost of the agent's queries, since an idle PostgreSQL uses almost no
+        // CPU.
         let postgres = before[i].1.iter().zip(&first_postgres[i]);
         let postgres: Duration =
             postgres.map(|(p, first)| Sample::of(*p).cpu.saturating_sub(*first)).sum();

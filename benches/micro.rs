@@ -1,13 +1,14 @@
-//! The parts by themselves: the planner, `apply`, Raft, and the API of a running node.
+//! Microbenchmarks of the planner, `apply`, Raft and the API of a running node.
 //!
-//! - Domain: one command applied, and one pass of the planner, with 1 and with 1000 clusters.
-//! - Raft: three nodes in this process, over gRPC on loopback, with RocksDB on the disk; beside it
-//!   what `fdatasync` takes there, which every proposal waits for. Encrypted, and in clear text.
-//! - API: a status from a running leader, confirmed by a read barrier, and one without.
+//! - Domain: one applied command and one planner pass, with 1 and with 1000 clusters.
+//! - Raft: three nodes in this process, over gRPC on loopback, with RocksDB on disk, both encrypted
+//!   and in plaintext. The disk's `fdatasync` latency is shown too, since every proposal waits for
+//!   it.
+//! - API: a status request to a running leader, with and without a read barrier.
 //!
 //! `cargo bench --bench micro -- domain`
 
-// It measures real time, and talks over real sockets.
+// The benchmark uses the real clock and real sockets.
 #![allow(clippy::disallowed_methods)]
 
 use std::time::{Duration, Instant};
@@ -20,15 +21,15 @@ use quorate_client::Client;
 use quorate_harness::{Cluster, Options};
 use serde_json::{Value, json};
 
-/// Measures the parts by themselves.
+/// Runs microbenchmarks of individual components.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// What to measure: domain, raft, api; all where none is given.
+    /// Parts to measure: domain, raft, api. Default: all.
     parts: Vec<String>,
-    /// How often a call to Raft or to the API is measured.
+    /// Number of calls to Raft or to the API.
     #[arg(long, default_value_t = 2000)]
     calls: usize,
-    /// Given by cargo.
+    /// Passed by cargo.
     #[arg(long, hide = true)]
     bench: bool,
 }
@@ -68,7 +69,7 @@ fn raft(calls: usize, encrypted: bool) -> Value {
     show(&title, &quorate_bench::group::measure(calls, encrypted))
 }
 
-/// A status through the leader-following client: with a read barrier and without.
+/// Measures status requests through the leader-following client, with and without a read barrier.
 async fn api(calls: usize) -> Value {
     let options = Options { prepared: false, ..Options::default() };
     let cluster = Cluster::start("api", &options).await;

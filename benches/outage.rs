@@ -1,13 +1,13 @@
-//! Write outages as a client sees them.
+//! Benchmark of write outages, as a client sees them.
 //!
-//! A probe opens a fresh connection every 20 ms, with all hosts and
-//! `target_session_attrs=read-write`, and writes a row. The outage is the longest time between two
-//! acknowledgements. Beside the product stands what PostgreSQL takes by itself, set up by hand and
-//! measured by the same probe in the same run. At the end every acknowledged row is looked for.
+//! Every 20 ms, a probe opens a new connection with all hosts and
+//! `target_session_attrs=read-write`, and inserts a row. The outage is the longest time between two
+//! acknowledgments. The baseline is PostgreSQL set up manually, measured by the same probe in the
+//! same run. At the end, every acknowledged row is checked for.
 //!
 //! `cargo bench --bench outage -- switchover --runs 3`
 
-// Real processes take real time.
+// Benchmarks drive real processes, so they use the real clock.
 #![allow(clippy::disallowed_methods)]
 
 use std::sync::mpsc;
@@ -25,26 +25,26 @@ use serde_json::json;
 /// Measures write outages.
 #[derive(Debug, Clone, Parser)]
 struct Arguments {
-    /// What to measure: names or beginnings of names, see --list; all where none is given.
+    /// Cases to measure, by name or name prefix (see --list). Default: all.
     cases: Vec<String>,
-    /// How often.
+    /// Number of runs.
     #[arg(long, default_value_t = 20)]
     runs: usize,
     /// Seed of the order in which clients try the hosts.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Without `early_takeover`, which `hactl init` turns on.
+    /// Turn off `early_takeover`, which `hactl init` turns on.
     #[arg(long)]
     await_lease: bool,
     /// Only list the cases.
     #[arg(long)]
     list: bool,
-    /// Given by cargo.
+    /// Passed by cargo.
     #[arg(long, hide = true)]
     bench: bool,
 }
 
-/// What is done to a cluster.
+/// Fault injected into the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
     /// `hactl switchover`.
@@ -53,20 +53,20 @@ enum Fault {
     Postgres,
     /// SIGKILL to every process of the primary's node.
     Node,
-    /// Nothing goes in or out of the primary's node any more, silently.
+    /// All packets to and from the primary's node are silently dropped.
     Cut,
 }
 
-/// Who is measured.
+/// Cluster under measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Subject {
-    /// The product; with the Raft leader on the primary's node, or elsewhere.
+    /// Quorate, with the Raft leader on the primary's node or on another node.
     Product { leader_here: bool },
-    /// PostgreSQL by hand.
+    /// PostgreSQL set up manually.
     Floor,
 }
 
-/// One line of the result.
+/// One benchmark case, which is one row of the results.
 #[derive(Debug, Clone, Copy)]
 struct Case {
     name: &'static str,
@@ -74,7 +74,7 @@ struct Case {
     subject: Subject,
     fault: Fault,
     load: bool,
-    /// The median that is aimed at, in milliseconds.
+    /// Target median, in milliseconds.
     target: Option<f64>,
 }
 
@@ -121,21 +121,22 @@ const CASES: [Case; 10] = [
     ),
 ];
 
-/// What was measured.
+/// Results of one case.
 #[derive(Debug, Clone, Default)]
 struct Outcome {
     outages_ms: Series,
-    /// By hand: the promotion alone.
+    /// Baseline only: duration of the promotion.
     promote_ms: Series,
-    /// By hand: from the beginning to the first confirmed commit, without connecting.
+    /// Baseline only: time from the start to the first acknowledged commit, excluding connection
+    /// time.
     to_write_ms: Series,
-    /// Further times without acknowledgements over 100 ms in the same windows.
+    /// Number of other gaps over 100 ms in the same windows.
     other_gaps: usize,
     acknowledged: usize,
     lost: usize,
     latency_ms: f64,
     tps: Option<f64>,
-    /// Why there is nothing, or not all.
+    /// Reason why the results are missing or incomplete.
     skipped: Option<String>,
 }
 
@@ -165,7 +166,7 @@ fn main() {
     show(&results, &arguments);
 }
 
-/// Measures one case. What was measured before a failure is kept.
+/// Measures one case. Results gathered before a failure are kept.
 fn measure(case: Case, arguments: &Arguments) -> Outcome {
     let (sender, results) = mpsc::channel();
     let arguments = arguments.clone();
@@ -193,17 +194,17 @@ fn measure(case: Case, arguments: &Arguments) -> Outcome {
     outcome
 }
 
-/// A crash a run is more than the bound of an ordinary cluster.
+/// Raises the limit on crash failovers, because one crash per run exceeds the default.
 fn options(early: bool) -> Options {
     let cluster =
         vec!["crash_failovers_max = 1000".to_owned(), format!("early_takeover = {early}")];
     Options { cluster, prepared: false, ..Options::default() }
 }
 
-/// How long rows flow undisturbed before and after what is done.
+/// Duration of undisturbed writes before and after a fault.
 const CALM: Duration = Duration::from_secs(1);
 
-/// For this long after one cut, the next one is detected more slowly on purpose.
+/// For this long after a partition, the next one is deliberately detected more slowly.
 const DAMPING: Duration = Duration::from_secs(60);
 
 async fn product(
@@ -234,7 +235,7 @@ async fn product(
         probe.flows(Instant::now(), SOON).await;
         let begun = Instant::now();
         strike(&cluster, case.fault, primary).await;
-        // Nothing is asked of the cluster meanwhile, so that nothing is disturbed.
+        // Send no requests to the cluster here, so that the failover is undisturbed.
         probe.flows(begun + Duration::from_millis(200), HEAL).await;
         mend(&cluster, case.fault, primary);
         let healed = cluster.healed().await;
@@ -265,8 +266,8 @@ async fn product(
     let _ = sender.send(outcome);
 }
 
-/// Brings the primary to the node of the Raft leader, or away from it. The product does the latter
-/// by itself after a while. A switchover is measured wherever the leader is.
+/// Moves the primary to the Raft leader's node, or waits until Quorate has separated the two
+/// automatically. A switchover is measured wherever the leader is.
 async fn take_position(cluster: &Cluster, leader_here: bool, fault: Fault) -> Status {
     let begun = Instant::now();
     loop {
@@ -303,7 +304,7 @@ async fn strike(cluster: &Cluster, fault: Fault, primary: usize) {
     }
 }
 
-/// Drops what comes into a network namespace and what leaves it, without an answer to anybody.
+/// Silently drops all packets that enter or leave a network namespace.
 fn silence(namespace: std::os::fd::RawFd) {
     use std::os::unix::process::CommandExt;
     let rules = "iptables -w -A INPUT -i eth0 -j DROP && iptables -w -A OUTPUT -o eth0 -j DROP";

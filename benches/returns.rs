@@ -1,24 +1,27 @@
-//! How long a member that comes back takes until it streams.
+//! Benchmark of the time until a rejoining member streams again.
 //!
-//! Three ways back: it was down and has the beginning of the primary's log (follow), it was primary
-//! and has log that nobody else has (rewind), its data is gone (clone). Beside each stands what
-//! PostgreSQL's own tools take in the same run, on servers set up by hand with the same settings
-//! and as much data: start; `pg_rewind` and start; `pg_basebackup` and start.
+//! There are three cases: the member was down and has a prefix of the primary's WAL (follow), it
+//! was the primary and has diverged (rewind), or its data is gone (clone). The baseline uses
+//! PostgreSQL's own tools in the same run, on manually configured servers with the same settings
+//! and data size: start; `pg_rewind` and start; `pg_basebackup` and start.
 //!
-//! Both sides are measured in the same way: the clock begins when the node, or the tool, is
-//! started, and ends when the primary shows the member's slot in use by a sender that has caught up
-//! (`streaming`). Meanwhile the other side does not run. Before the member goes, all servers do a
-//! checkpoint, so that there is as much to be replayed; while it is away, the primary gets a fixed
-//! number of transactions; before it comes back, everything is written to disk. So the product's time includes the start of its daemon, and everything that is asked and decided before
-//! PostgreSQL may start; the tool's begins with the decision made. The primary has done a checkpoint
-//! on its new timeline before a rewind begins: the tool needs it, and the product waits for it.
+//! Both sides are timed alike, while the other side is stopped. The clock starts when the node or
+//! tool starts. It stops when the primary shows the member's slot in use by a WAL sender that has
+//! caught up (`streaming`). Before the member leaves, all servers run a checkpoint, so both sides
+//! have the same amount of WAL to replay. While it is down, the primary runs a fixed number of
+//! transactions. Before it returns, everything is synced to disk.
 //!
-//! For the product there is a second time: until the member counts for commits again, and the
-//! cluster is healthy as `hactl status` shows it. By hand nothing corresponds to it.
+//! The product's time therefore includes daemon startup and every query and decision that precedes
+//! the start of PostgreSQL, whereas the baseline starts with the decision made. The primary has run
+//! a checkpoint on its new timeline before a rewind starts: `pg_rewind` needs it, and the product
+//! waits for it.
+//!
+//! The product has a second measurement, with no baseline equivalent: the time until the member
+//! counts toward the commit quorum again and `hactl status` shows a healthy cluster.
 //!
 //! `cargo bench --bench returns -- rewind --runs 3 --scale 68`
 
-// Real processes take real time.
+// Benchmarks drive real processes, so they use the real clock.
 #![allow(clippy::disallowed_methods)]
 
 use std::sync::mpsc;
@@ -32,29 +35,28 @@ use quorate_bench::{isolated, machine, pgbench, rest, runtime, since_ms, tell};
 use quorate_harness::{Cluster, Conn, HEAL, Node, Proc, until};
 use serde_json::json;
 
-/// Measures how long a member takes to come back.
+/// Measures how long a member takes to rejoin.
 #[derive(Debug, Clone, Parser)]
 struct Arguments {
-    /// What to measure: follow, rewind, clone; all where none is given.
+    /// Cases to measure: follow, rewind, clone. Default: all.
     cases: Vec<String>,
-    /// How often.
+    /// Number of runs.
     #[arg(long, default_value_t = 3)]
     runs: usize,
-    /// Size of the database: so many times 100,000 accounts, about 15 MB each.
+    /// Scale factor of pgbench. Each unit is 100,000 accounts, about 15 MB.
     #[arg(long, default_value_t = 68)]
     scale: u32,
-    /// Transactions while the member is away.
+    /// Number of transactions while the member is down.
     #[arg(long, default_value_t = 10_000)]
     transactions: u32,
-    /// Shows what the node logged on its way back.
+    /// Show the node's log output while it rejoins.
     #[arg(long)]
     log: bool,
-    /// Given by cargo.
+    /// Passed by cargo.
     #[arg(long, hide = true)]
     bench: bool,
 }
 
-/// The way back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Way {
     Follow,
@@ -68,23 +70,22 @@ const WAYS: [(Way, &str, &str); 3] = [
     (Way::Clone, "clone", "its data is gone"),
 ];
 
-/// What only the dying primary writes: more than the sockets on the way to the standbys can hold.
+/// Write that only the failing primary keeps. It is larger than the socket buffers to the standbys.
 const ALONE: &str = "SET synchronous_commit = local; \
     UPDATE pgbench_accounts SET abalance = abalance + 1 WHERE aid <= 100000";
 
-/// The clients that write while a member is away.
+/// Number of clients that write while a member is down.
 const CLIENTS: u32 = 4;
 
-/// What was measured of one way.
+/// Timings of one rejoin method.
 #[derive(Debug, Clone, Default)]
 struct Times {
     product_ms: Series,
-    /// Until the member counts, and the cluster is healthy.
+    /// Time until the member counts toward the quorum and the cluster is healthy.
     counts_ms: Series,
     hand_ms: Series,
 }
 
-/// Everything that was measured.
 #[derive(Debug, Clone, Default)]
 struct Results {
     times: Vec<(Way, Times)>,
@@ -106,7 +107,7 @@ fn main() {
         let arguments = arguments.clone();
         isolated(move || runtime().block_on(measure(&ways, &arguments, &sender)))
     };
-    // What was measured before a failure is kept.
+    // Keep the results gathered before a failure.
     let results = results.try_iter().last().unwrap_or_default();
     show(&results, &arguments);
     if let Err(why) = ended {
@@ -155,8 +156,8 @@ async fn measure(ways: &[Way], arguments: &Arguments, sender: &mpsc::Sender<Resu
     }
 }
 
-/// The product's member goes away and comes back. Returns after how many milliseconds it streamed,
-/// and after how many the cluster was healthy.
+/// Takes a managed member down and rejoins it. Returns the milliseconds until it streamed and until
+/// the cluster was healthy.
 async fn product(cluster: &Cluster, way: Way, arguments: &Arguments) -> (f64, f64) {
     let before = cluster.healed().await;
     let node = match way {
@@ -206,7 +207,7 @@ async fn product(cluster: &Cluster, way: Way, arguments: &Arguments) -> (f64, f6
     (streams_ms, counts_ms)
 }
 
-/// Makes the primary write what nobody else gets, and kills its node.
+/// Makes the primary write WAL that no standby receives, then kills its node.
 async fn diverge(cluster: &Cluster) -> &Node {
     let primary = cluster.primary().await;
     let conn = cluster.superuser(primary.index).await;
@@ -227,7 +228,7 @@ async fn diverge(cluster: &Cluster) -> &Node {
     primary
 }
 
-/// What happens while a member is away: the same on both sides.
+/// Runs the workload for the time that a member is down. It is the same on both sides.
 async fn away(primary: &quorate_harness::Endpoint, conn: &Conn, arguments: &Arguments) {
     pgbench::work(primary, CLIENTS, arguments.transactions / CLIENTS).await;
     conn.must("CHECKPOINT").await;
@@ -235,7 +236,8 @@ async fn away(primary: &quorate_harness::Endpoint, conn: &Conn, arguments: &Argu
     rest(Duration::from_secs(1)).await;
 }
 
-/// The same with PostgreSQL's own tools.
+/// Takes a baseline server down and rejoins it with PostgreSQL's own tools. Returns the
+/// milliseconds until it streamed.
 async fn by_hand(pair: &mut Pair, way: Way, arguments: &Arguments) -> f64 {
     let i = match way {
         Way::Rewind => pair.floor.diverge(ALONE).await,

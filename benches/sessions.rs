@@ -1,14 +1,15 @@
-//! What clients of the proxy notice of switchovers, and those of HAProxy and PgBouncer where these are installed.
+//! Benchmark of how switchovers affect clients of the proxy, and of HAProxy and PgBouncer if these
+//! are installed.
 //!
-//! Three nodes on this machine, each with a proxy. Clients write a row every 20 ms, each on one connection that it
-//! keeps, by the proxy of one node; each has a setting and a prepared statement, except behind PgBouncer, which
-//! cannot keep them. Counted is what was not acknowledged, and
-//! how long the client waited that waited longest. HAProxy checks the nodes every second, and PgBouncer shares servers
-//! behind it.
+//! Three nodes run on this machine, each with a proxy. Each client inserts a row every 20 ms on one
+//! persistent connection through one node's proxy. It has a session setting and a prepared
+//! statement, except behind PgBouncer, which cannot preserve them. The benchmark counts
+//! unacknowledged rows and reports the longest wait. HAProxy checks the nodes every second, and
+//! PgBouncer pools connections to HAProxy.
 //!
 //! `cargo bench --bench sessions -- --switchovers 20 --clients 32`
 
-// Real processes take real time.
+// Benchmarks drive real processes, so they use the real clock.
 #![allow(clippy::disallowed_methods)]
 
 use std::fs;
@@ -22,16 +23,16 @@ use quorate_harness::{
     APP_PASSWORD, APP_USER, Cluster, Endpoint, Mode, Options, Outcome, Writer, put,
 };
 
-/// Counts what clients notice of switchovers.
+/// Measures how switchovers affect clients.
 #[derive(Debug, Clone, Parser)]
 struct Arguments {
-    /// How many there are for each port.
+    /// Number of switchovers per port.
     #[arg(long, default_value_t = 20)]
     switchovers: usize,
-    /// How many clients write.
+    /// Number of writing clients.
     #[arg(long, default_value_t = 32)]
     clients: usize,
-    /// Given by cargo.
+    /// Passed by cargo.
     #[arg(long, hide = true)]
     bench: bool,
 }
@@ -52,7 +53,7 @@ async fn cluster() -> Cluster {
     cluster
 }
 
-/// A peer. It ends with this value.
+/// An HAProxy or PgBouncer process that is killed on drop.
 struct Peer(Child);
 
 impl Drop for Peer {
@@ -71,7 +72,7 @@ fn spawn(command: &mut Command) -> Peer {
     Peer(quiet.spawn().expect("a process"))
 }
 
-/// Port of HAProxy here, and that of PgBouncer.
+/// Ports of HAProxy and PgBouncer.
 const PEERS: [(&str, u16); 2] = [("HAProxy", 16_440), ("PgBouncer", 16_441)];
 
 fn peers(cluster: &Cluster) -> Vec<Peer> {

@@ -1,12 +1,14 @@
-//! What backups and restores cost, beside pgBackRest, barman-cloud and `pg_basebackup` where they are installed.
+//! Benchmarks backups and restores against pgBackRest, barman-cloud and `pg_basebackup`, where
+//! installed.
 //!
-//! All work on the same running PostgreSQL, in turns, with two processes or threads, zstd at its first level, and
-//! encryption where they have it. The medians of the rounds are shown: time, processor time, and what was written.
+//! All tools take turns on the same running PostgreSQL, with two processes or threads, zstd level
+//! 1, and encryption if they support it. The output shows the medians of the rounds: elapsed time,
+//! CPU time and bytes written.
 //!
-//! `cargo bench -p quorate-backup -- --megabytes 1000 --rounds 3`, or with `--only-s3`. After the last round pgbench
-//! runs for `--load 60` seconds before a third backup.
+//! Run `cargo bench -p quorate-backup -- --megabytes 1000 --rounds 3`, optionally with `--only-s3`.
+//! After the last round, pgbench runs for `--load 60` seconds before a third backup.
 //!
-//! `--relations 100000` adds so many relation files of one page.
+//! `--relations 100000` adds that many one-page relation files.
 //!
 //! `scripts/barman.sh` prints what to add to `PATH` for Barman.
 
@@ -31,11 +33,11 @@ struct Cost {
     seconds: f64,
     processor: f64,
     bytes: u64,
-    /// Of this process, so of Quorate alone, in MB.
+    /// Peak memory of this process in MB, so meaningful only for Quorate.
     memory: u64,
 }
 
-/// Processor time of this process and of those that it has waited for.
+/// Returns the CPU time of this process and its waited-for children.
 fn processor() -> f64 {
     let mut sum = 0.0;
     for whose in [libc::RUSAGE_SELF, libc::RUSAGE_CHILDREN] {
@@ -50,7 +52,7 @@ fn processor() -> f64 {
     sum
 }
 
-/// Bytes of all files below a directory.
+/// Returns the total size of the files below a directory.
 fn size(dir: &Path) -> u64 {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let of = |entry: std::fs::DirEntry| match entry.metadata() {
@@ -61,7 +63,7 @@ fn size(dir: &Path) -> u64 {
     entries.map(of).sum()
 }
 
-/// Most memory that this process has had since [`forget`].
+/// Returns the peak memory of this process since [`forget`], in MB.
 fn memory() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
@@ -108,8 +110,8 @@ impl Bench {
         size: impl Fn() -> u64,
         work: impl FnOnce(&Self),
     ) {
-        // What the one before has written is not this one's to pay for.
-        // SAFETY: it takes nothing.
+        // Flush the previous tool's writes, so that they are not charged to this one.
+        // SAFETY: `sync` takes no arguments.
         unsafe { libc::sync() };
         forget();
         let (before, begun, spent) = (size(), Instant::now(), processor());
@@ -163,7 +165,7 @@ impl Bench {
         });
     }
 
-    /// pgBackRest with everything in places of its own.
+    /// Runs pgBackRest with its own repository and lock directories.
     fn pgbackrest(&self, data: &Path, arguments: &[&str]) {
         let port = self.server.port;
         let sockets = self.at(&format!("s{port}"));
@@ -201,7 +203,8 @@ impl Bench {
         as_postgres(command);
     }
 
-    /// barman-cloud writes to no directory, so both write to a store of the tests, in the memory of this process.
+    /// barman-cloud cannot write to a directory, so both tools write to the in-memory test S3
+    /// server.
     fn round_in_store(&mut self) {
         let store = quorate_servers::mock_s3::Server::start("");
         let endpoint = format!("http://{}", store.address);
@@ -218,7 +221,7 @@ impl Bench {
         command.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default());
         command.envs(["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(|name| (name, "bench")));
         command.env("AWS_EC2_METADATA_DISABLED", "true").args(["--endpoint-url", &endpoint]);
-        // Snappy is the fastest that it has.
+        // Snappy is its fastest compression.
         command.args(["--snappy", "--immediate-checkpoint", "--jobs", &THREADS.to_string()]);
         command.args(["-h", "127.0.0.1", "-p", &self.server.port.to_string(), "-U", "postgres"]);
         command.args(["s3://bucket/theirs", "bench"]);
@@ -226,7 +229,8 @@ impl Bench {
         store.state().objects.clear();
     }
 
-    /// Measures Quorate and pgBackRest. They take turns to be first: who is pays for memory that the machine has not used yet.
+    /// Measures Quorate and pgBackRest. They alternate in going first, because the first pays for
+    /// memory that the machine has not used yet.
     fn both(
         &mut self,
         step: usize,
@@ -243,7 +247,7 @@ impl Bench {
         }
     }
 
-    /// A backup upon those that are there.
+    /// Measures a backup on top of the existing ones.
     fn next(&mut self, step: usize, kind: &str) {
         let theirs = |it: &Self| it.pgbackrest(&it.server.data, &["backup", kind]);
         self.both(step, [&self.at("ours"), &self.at("theirs")], Self::take, theirs);
@@ -271,7 +275,7 @@ impl Bench {
             );
         });
         let _ = std::fs::remove_dir_all(&copy);
-        // A row on each hundredth page.
+        // Update one row on every hundredth page.
         self.server.ask(
             "UPDATE pgbench_accounts SET abalance = abalance + 1 WHERE aid % 5500 = 0; CHECKPOINT",
         );
@@ -317,7 +321,7 @@ fn main() {
     let (megabytes, rounds) = (number("--megabytes", 1000), number("--rounds", 3));
     let server = Postgres::primary();
     let port = server.port.to_string();
-    // Half of it is as empty as pgbench makes it, half is text that compresses to a half.
+    // Half of the data is pgbench's mostly empty rows, and half is text that compresses by 50%.
     let scale = (megabytes / 30).max(1).to_string();
     run(
         "pgbench",
@@ -381,7 +385,7 @@ fn main() {
         let written = median(|c| c.bytes as f64) / f64::from(1 << 20);
         println!("{step:22} {who:14} {seconds:8.2} {processor:10.2} {written:8.1}");
     }
-    // The store of the tests is in this process, too.
+    // Skip the S3 step, because the test S3 server shares this process's memory.
     for ((_, step, _), costs) in bench.costs.iter().filter(|(of, _)| of.0 != 4 && of.2 == "quorate")
     {
         let most = costs.iter().map(|cost| cost.memory).max().unwrap_or(0);

@@ -1,4 +1,4 @@
-//! Calls of one kind, by one caller and by many at once.
+//! Measures the latency and throughput of one kind of call, with one caller and with many.
 
 use std::time::Instant;
 
@@ -6,21 +6,22 @@ use serde_json::{Value, json};
 
 use crate::figures::{Series, Table};
 
-/// Callers at once, where there is more than one. They make more calls, so that it takes a while.
+/// Number of callers in the concurrent case. That case makes more calls in total, so that it runs
+/// long enough.
 const CALLERS: usize = 64;
 const CROWD_CALLS: usize = 10;
 
-/// What was measured of them.
+/// Latencies and throughput of one series of calls.
 pub struct Calls {
-    /// What they did, and how many callers there were.
+    /// Kind of call and number of callers.
     pub name: String,
-    /// How long each took, in milliseconds.
+    /// Latency of each call, in milliseconds.
     pub took: Series,
-    /// How many a second were answered.
+    /// Completed calls per second.
     pub rate: f64,
 }
 
-/// Makes these calls, first by one caller, then by many. A call returns how many milliseconds it took.
+/// Measures `call` with one caller, then with many. `call` returns its latency in milliseconds.
 pub async fn measure<N, F>(
     name: &str,
     node: &N,
@@ -59,14 +60,14 @@ where
 /// The columns of [`latency_row`].
 pub const LATENCY: [&str; 6] = ["", "calls", "p50", "p99", "max", "rate"];
 
-/// The quantiles of latencies as a row of a table.
+/// Formats latency quantiles as a table row.
 pub fn latency_row(name: &str, series: &Series, rate: Option<f64>) -> Vec<String> {
     let of = |q| format!("{:.3} ms", series.quantile(q));
     let rate = rate.map_or_else(|| "-".to_owned(), |r| format!("{r:.0}/s"));
     vec![name.to_owned(), series.count().to_string(), of(0.5), of(0.99), of(1.0), rate]
 }
 
-/// The quantiles as JSON; thousands of values are left out.
+/// Returns the quantiles as JSON, without the thousands of raw samples.
 pub fn brief(series: &Series) -> Value {
     json!({
         "count": series.count(), "p50": series.quantile(0.5), "p99": series.quantile(0.99),
@@ -74,7 +75,7 @@ pub fn brief(series: &Series) -> Value {
     })
 }
 
-/// Prints a table of such calls, and returns their figures.
+/// Prints the results as a table and returns them as JSON.
 pub fn show(title: &str, all: &[Calls]) -> Value {
     let mut table = Table::new(title, &LATENCY);
     all.iter().for_each(|c| table.row(latency_row(&c.name, &c.took, Some(c.rate))));

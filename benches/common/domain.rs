@@ -1,4 +1,4 @@
-//! The domain by itself: no clock, no disk, no network.
+//! Microbenchmarks of the pure domain logic, without clock, disk or network.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hint::black_box;
@@ -25,7 +25,7 @@ use crate::figures::Table;
 const TERM: u64 = 1;
 const WALL: WallMillis = WallMillis(1_700_000_000_000);
 const MEMBERS: [&str; 3] = ["a", "b", "c"];
-/// A measurement is repeated for about so long.
+/// Approximate time for which each measurement is repeated.
 const BUDGET: Duration = Duration::from_millis(800);
 
 fn member(name: &str) -> MemberName {
@@ -67,14 +67,14 @@ fn register(name: &str, priority: i32) -> Change {
     }
 }
 
-/// A state with commands applied to it in order.
+/// Control state with commands applied in order.
 struct World {
     state: ControlState,
     index: u64,
 }
 
 impl World {
-    /// `count` clusters, each with an active primary and two standbys that have to confirm.
+    /// Creates `count` clusters, each with an active primary and two synchronous standbys.
     fn of(count: usize) -> World {
         let mut world = World { state: ControlState::default(), index: 0 };
         for i in 0..count {
@@ -156,7 +156,7 @@ fn report(name: &str, condition: Condition) -> Report {
     }
 }
 
-/// What a leader has heard of a healthy cluster.
+/// Returns the leader's observations of a healthy cluster.
 fn observations(syncs: &[SyncConfig], now: BootTime) -> Observations {
     let progress = StandbyProgress { streaming: true, flushed: Lsn(500), replayed: Lsn(500) };
     let primary = PrimaryView {
@@ -188,7 +188,7 @@ fn observations(syncs: &[SyncConfig], now: BootTime) -> Observations {
     observed
 }
 
-/// Time of one round in microseconds: the median of many, each timed by itself.
+/// Returns the median duration of `round` in microseconds, timing each call separately.
 fn time_us(mut round: impl FnMut()) -> f64 {
     let begun = Instant::now();
     let mut rounds = crate::figures::Series::default();
@@ -200,7 +200,7 @@ fn time_us(mut round: impl FnMut()) -> f64 {
     rounds.median()
 }
 
-/// Measures, prints a table, and returns the figures in microseconds.
+/// Runs the benchmarks, prints a table and returns the results in microseconds.
 pub fn measure() -> Value {
     let columns = ["", "1 cluster", "1000 clusters", "per cluster of 1000"];
     let mut table = Table::new("Domain, median time", &columns);
@@ -225,12 +225,12 @@ pub fn measure() -> Value {
     Value::Object(values)
 }
 
-/// A command that changes something each time.
+/// Times a command that changes the state on every call.
 fn apply_us(count: usize) -> f64 {
     let mut world = World::of(count);
     let names: Vec<ClusterName> = (0..count).map(cluster_name).collect();
     let mut n = 0;
-    // Many in a round: one is too short for the clock.
+    // A single command is too fast for the clock, so time a batch.
     let rounds = 100;
     let us = time_us(|| {
         for _ in 0..rounds {
@@ -242,7 +242,8 @@ fn apply_us(count: usize) -> f64 {
     us / f64::from(rounds)
 }
 
-/// One pass over all clusters. Where the primary is silent, every pass has something to decide.
+/// Times one planner pass over all clusters. With an unreachable primary, every pass produces a
+/// proposal.
 fn plan_us(count: usize, healthy: bool) -> f64 {
     let world = World::of(count);
     let begun = BootTime::from_nanos(3_600_000_000_000);

@@ -1,27 +1,27 @@
-//! Figures: series of measurements, tables for people, JSON for programs.
+//! Benchmark statistics and their output as tables and JSON.
 
 use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
-/// Measurements of one thing, in one unit.
+/// Samples of one metric, in one unit.
 #[derive(Debug, Clone, Default)]
 pub struct Series(pub Vec<f64>);
 
 impl Series {
-    /// The value that a share `q` of all does not exceed; not a number where there is none.
+    /// Returns the `q` quantile, or NaN if the series is empty.
     pub fn quantile(&self, q: f64) -> f64 {
         let mut sorted = self.0.clone();
         sorted.sort_by(f64::total_cmp);
         if sorted.is_empty() {
             return f64::NAN;
         }
-        // Nearest rank: it is always a value that was measured.
+        // The nearest-rank method always yields a measured value.
         let rank = (q * sorted.len() as f64).ceil() as usize;
         sorted[rank.clamp(1, sorted.len()) - 1]
     }
 
-    /// The middle one; of an even number the mean of the two in the middle.
+    /// Returns the median. For an even count, this is the mean of the two middle samples.
     pub fn median(&self) -> f64 {
         let mut sorted = self.0.clone();
         sorted.sort_by(f64::total_cmp);
@@ -33,22 +33,19 @@ impl Series {
         }
     }
 
-    /// The smallest.
     pub fn min(&self) -> f64 {
         self.0.iter().copied().fold(f64::NAN, f64::min)
     }
 
-    /// The greatest.
     pub fn max(&self) -> f64 {
         self.0.iter().copied().fold(f64::NAN, f64::max)
     }
 
-    /// How many there are.
     pub fn count(&self) -> usize {
         self.0.len()
     }
 
-    /// The figures and every measurement.
+    /// Returns the summary statistics and all samples as JSON.
     pub fn json(&self) -> Value {
         json!({
             "count": self.count(), "median": self.median(), "min": self.min(),
@@ -57,14 +54,13 @@ impl Series {
     }
 }
 
-/// A table for people. The first column is text, the others are numbers.
+/// Text table. The first column holds labels, the others hold numbers.
 pub struct Table {
     title: String,
     rows: Vec<Vec<String>>,
 }
 
 impl Table {
-    /// A table with these column names.
     pub fn new(title: &str, columns: &[&str]) -> Table {
         let head = columns.iter().map(|c| (*c).to_owned()).collect();
         Table { title: title.to_owned(), rows: vec![head] }
@@ -75,7 +71,7 @@ impl Table {
         self.rows.push(cells);
     }
 
-    /// Prints it to standard output.
+    /// Prints the table to standard output.
     pub fn print(&self) {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
         let width = |c: usize| {
@@ -97,7 +93,7 @@ impl Table {
     }
 }
 
-/// A target, and whether it is met.
+/// Returns "yes" if `value` is at most `target`, otherwise "NO".
 pub fn verdict(value: f64, target: f64) -> &'static str {
     match value <= target {
         true => "yes",
@@ -105,13 +101,13 @@ pub fn verdict(value: f64, target: f64) -> &'static str {
     }
 }
 
-/// A number of milliseconds as seconds.
+/// Formats milliseconds as seconds.
 pub fn seconds(ms: f64) -> String {
     if ms.is_nan() { "-".to_owned() } else { format!("{:.3} s", ms / 1000.0) }
 }
 
-/// Where results are written: the directory `QUORATE_BENCH_JSON`; where that is not set, `bench` beside the programs
-/// that were built.
+/// Returns the directory for results: `QUORATE_BENCH_JSON` if set, otherwise `bench` next to the
+/// built binaries.
 pub fn output_dir() -> Option<PathBuf> {
     let built = || {
         let exe = std::env::current_exe().ok()?;
@@ -120,7 +116,7 @@ pub fn output_dir() -> Option<PathBuf> {
     std::env::var_os("QUORATE_BENCH_JSON").map(PathBuf::from).or_else(built)
 }
 
-/// Writes the results of a benchmark as `NAME.json` there.
+/// Writes a benchmark's results to `NAME.json` in the output directory.
 pub fn write_json(name: &str, value: &Value) {
     let Some(dir) = output_dir() else { return };
     let file = dir.join(format!("{name}.json"));

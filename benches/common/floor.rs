@@ -1,7 +1,7 @@
-//! The floor: a primary and two standbys set up by hand, and a takeover with nothing around it.
+//! Baseline cluster: a primary and two standbys set up manually, with a minimal failover.
 //!
-//! No consensus, no lease, no fence, no agent: PostgreSQL's own time for the steps that cannot be
-//! left out. What a cluster that is managed takes longer is the price of the management.
+//! Without consensus, lease, fencing or agent, it measures PostgreSQL's own time for the
+//! unavoidable steps. Any additional time in a managed cluster is management overhead.
 
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -26,17 +26,17 @@ pub use returns::streaming_sql;
 
 const NAMES: [&str; 3] = ["f0", "f1", "f2"];
 
-/// What the managed clusters of the tests have, where nothing is taken from one.
+/// Settings of the managed test clusters, used when no primary's settings are copied.
 const AS_USUAL: &str = "shared_buffers = '16MB'\nmax_connections = 60\nwal_log_hints = on\n\
     wal_retrieve_retry_interval = '100ms'\nwal_keep_size = '1GB'\nhot_standby_feedback = on\n\
     restart_after_crash = off\n";
 
-/// The slot of a standby, where slots are used.
+/// Returns the name of a standby's replication slot, if slots are used.
 fn slot(i: usize) -> String {
     format!("floor_{}", NAMES[i])
 }
 
-/// The servers. Dropping them ends their processes and removes their directory.
+/// Three unmanaged PostgreSQL servers. Dropping this kills them and removes their directory.
 pub struct Floor {
     dir: PathBuf,
     ports: Vec<u16>,
@@ -47,26 +47,25 @@ pub struct Floor {
     reaper: Option<Reaper>,
 }
 
-/// How long the parts of a takeover by hand took, in milliseconds.
+/// Timing of a manual failover or switchover, in milliseconds.
 #[derive(Debug, Clone, Copy)]
 pub struct Takeover {
-    /// When it began.
     pub begun: Instant,
-    /// From its beginning to the first commit that a standby has confirmed.
+    /// Time from the start to the first commit acknowledged by a standby.
     pub to_write_ms: f64,
-    /// From the call of `pg_promote()` to the end of recovery.
+    /// Time from the `pg_promote()` call to the end of recovery.
     pub promote_ms: f64,
 }
 
 impl Floor {
-    /// Three servers: the first is primary, the others stream, one of them has to confirm. No slots,
-    /// so that a takeover by hand need not make any.
+    /// Starts a primary and two streaming standbys, one of which must acknowledge each commit.
+    /// There are no slots, so a manual failover need not create any.
     pub async fn start() -> Floor {
         Floor::set_up(None).await
     }
 
-    /// The same with the settings of another primary, as far as they are not its own, with its
-    /// encoding and locale, and with a slot for each standby.
+    /// Like `start`, but copies another primary's settings (except instance-specific ones),
+    /// encoding and locale, and creates a slot for each standby.
     pub async fn start_like(model: Settings) -> Floor {
         Floor::set_up(Some(model)).await
     }
@@ -74,7 +73,7 @@ impl Floor {
     async fn set_up(model: Option<Settings>) -> Floor {
         let (dir, user) = (open_directory(), owner());
         let reaper = Some(Reaper::watch(&dir));
-        // All at once, so that they differ.
+        // Bind all sockets at once, so that the ports differ.
         let sockets = NAMES.map(|_| TcpListener::bind("127.0.0.1:0").expect("a free port"));
         let port = |s: &TcpListener| s.local_addr().expect("an address").port();
         let ports = sockets.iter().map(port).collect();
@@ -107,8 +106,8 @@ impl Floor {
         floor.configure(0, None);
         floor.launch(0);
         let conn = floor.conn(0).await;
-        // Nobody is there yet who could confirm. A message of its own: the statements of one message
-        // are one transaction.
+        // No standby exists yet to acknowledge commits. The `SET` is sent separately because the
+        // statements of one query message form one transaction.
         conn.must("SET synchronous_commit = local").await;
         conn.must("CREATE ROLE repl LOGIN REPLICATION").await;
         conn.must("CREATE TABLE own (id int)").await;
@@ -121,19 +120,18 @@ impl Floor {
         floor
     }
 
-    /// Where they listen.
     pub fn endpoints(&self) -> Vec<Endpoint> {
         let host = || "127.0.0.1".to_owned();
         self.ports.iter().map(|port| Endpoint { host: host(), port: *port }).collect()
     }
 
-    /// The superuser on the primary.
+    /// Connects to the primary as the superuser.
     pub async fn superuser(&self) -> Conn {
         self.conn(self.primary).await
     }
 
-    /// Hands the primary's role over: checkpoint, fast stop, promotion, the other standby turned
-    /// round meanwhile, a commit that is confirmed.
+    /// Performs a switchover: checkpoint, fast shutdown, promotion while the other standby is
+    /// repointed, and one acknowledged commit.
     pub async fn switch_over(&mut self) -> Takeover {
         let (old, new, other) = self.roles();
         let (promoting, turning) = (self.conn(new).await, self.conn(other).await);
@@ -146,15 +144,15 @@ impl Floor {
         write(&promoting).await;
         let to_write_ms = since_ms(begun);
         self.primary = new;
-        // The old one comes back as it is: its last record reached both.
+        // The old primary needs no rewind: its last record reached both standbys.
         fs::write(self.data(old).join("standby.signal"), "").expect("standby.signal");
         self.own(&self.data(old).join("standby.signal"));
         self.configure(old, Some(new));
         (begun, to_write_ms, promote_ms).into()
     }
 
-    /// Kills the primary and promotes the standby with more log, both sealed before. What the dead
-    /// server leaves is removed.
+    /// Kills the primary, seals both standbys and promotes the one with more WAL. Removes the dead
+    /// server's data directory.
     pub async fn crash(&mut self) -> Takeover {
         let old = self.primary;
         let takeover = self.take_over(|_| ()).await;
@@ -162,7 +160,7 @@ impl Floor {
         takeover
     }
 
-    /// The same; `then` is done when the primary is dead, and its data stays.
+    /// Like `crash`, but calls `then` once the primary is dead, and keeps its data directory.
     async fn take_over(&mut self, then: impl FnOnce(&Floor)) -> Takeover {
         let (old, first, second) = self.roles();
         let (a, b) = (self.conn(first).await, self.conn(second).await);
@@ -182,7 +180,8 @@ impl Floor {
         (begun, to_write_ms, promote_ms).into()
     }
 
-    /// Stops all in order, the primary first: what it still writes must reach the others.
+    /// Shuts down all servers cleanly. The primary goes first, so that its last WAL reaches the
+    /// standbys.
     pub async fn stop(&mut self) {
         let (primary, first, second) = self.roles();
         for i in [primary, first, second] {
@@ -191,7 +190,8 @@ impl Floor {
         }
     }
 
-    /// Brings the old primary back as a standby; or all, with the roles that they had.
+    /// Starts every stopped server: the old primary as a standby, or all servers in their previous
+    /// roles.
     pub async fn restore(&mut self) {
         for i in 0..NAMES.len() {
             if self.children[i].is_none() {
@@ -248,7 +248,7 @@ impl Floor {
         self.own(&file);
     }
 
-    /// Makes a slot for each of the other servers.
+    /// Creates a slot for each of the other servers.
     async fn make_slots(&self, conn: &Conn, i: usize) {
         for other in (0..NAMES.len()).filter(|o| *o != i && self.model.is_some()) {
             let slot = slot(other);
@@ -302,7 +302,7 @@ impl Floor {
         let (data, port) = (self.data(i).display().to_string(), self.ports[self.primary]);
         let source = format!("host=127.0.0.1 port={port} user=repl");
         let (slot, mut arguments) = (slot(i), vec!["-d", &source, "-D", &data, "-c", "fast"]);
-        // As the managed clusters copy.
+        // Use the same options as the managed clusters.
         arguments.extend(["-X", "stream", "--no-manifest"]);
         if self.model.is_some() {
             arguments.extend(["-S", &slot]);
@@ -350,7 +350,7 @@ impl Floor {
     fn kill(&mut self, i: usize) {
         let Some(mut child) = self.children[i].take() else { return };
         let postmaster = Pid::from_raw(child.id() as i32);
-        // Stopped, it starts no process that would be missed.
+        // Stop the postmaster first, so that it cannot fork a child that the list would miss.
         let _ = kill(postmaster, Signal::SIGSTOP);
         let list = format!("/proc/{postmaster}/task/{postmaster}/children");
         let list = fs::read_to_string(list).unwrap_or_default();
@@ -368,7 +368,7 @@ impl From<(Instant, f64, f64)> for Takeover {
     }
 }
 
-/// Promotes, and returns after how many milliseconds recovery had ended.
+/// Promotes a standby and returns the milliseconds until recovery ended.
 async fn promote(conn: &Conn) -> f64 {
     let begun = Instant::now();
     conn.must("SELECT pg_promote(false)").await;
@@ -378,14 +378,14 @@ async fn promote(conn: &Conn) -> f64 {
     since_ms(begun)
 }
 
-/// A commit that a standby confirms.
+/// Commits one row and waits for a standby to acknowledge it.
 async fn write(conn: &Conn) {
     conn.must("INSERT INTO own VALUES (1)").await;
     let notices = conn.take_notices();
     assert!(notices.is_empty(), "{notices:?}");
 }
 
-/// Waits until a standby without a source has replayed all that it has; returns where that ends.
+/// Waits until a standby without an upstream has replayed all its WAL, and returns the replay LSN.
 async fn sealed(conn: &Conn) -> u64 {
     let sql = "SELECT wait_event = 'RecoveryRetrieveRetryInterval' \
                AND NOT EXISTS (SELECT FROM pg_stat_wal_receiver) \

@@ -1,4 +1,4 @@
-//! Raft by itself: three nodes in this process, the network and the disk of production.
+//! Raft microbenchmark: three nodes in one process, with the production transport and storage.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::since_ms;
 type Rt = BootRuntime;
 
 const LIMIT: Duration = Duration::from_secs(10);
-/// Bytes of text in a proposal: about as many as etcd's benchmarks put.
+/// Payload size of a proposal in bytes, about the value size in etcd's benchmarks.
 pub const BYTES: usize = 256;
 
 /// Measures proposals and read barriers: three nodes in one process, gRPC on loopback, RocksDB, synced.
@@ -85,8 +85,8 @@ async fn leader(nodes: &[Handle<Rt>]) -> Handle<Rt> {
     }
 }
 
-/// A command of the usual size that is written, replicated and applied, and then refused, since
-/// its cluster is not known: the state does not grow while it is measured.
+/// Returns a command of typical size that is written, replicated and then rejected on apply because
+/// its cluster is unknown. The state therefore does not grow during the measurement.
 fn command() -> Command {
     Command {
         cluster: ClusterName::new("none").expect("a name"),

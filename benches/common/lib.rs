@@ -1,7 +1,8 @@
-//! What the benchmarks share: a probe, a load, servers set up by hand to compare with, figures.
+//! Shared benchmark code: the outage probe, the load generator, the baseline cluster and result
+//! reporting.
 //!
-//! Owns how an outage is measured and how results are shown. The clusters come from the support of
-//! the tests, which knows the product only as an operator does.
+//! Managed clusters come from the integration tests' support code, which uses only the interfaces
+//! available to an operator.
 
 pub mod calls;
 pub mod domain;
@@ -24,24 +25,25 @@ use std::time::{Duration, Instant};
 use nix::unistd::User;
 use quorate_harness::Cluster;
 
-/// Name of the user of probe and load.
+/// Role used by the probe and the load generator.
 pub const USER: &str = "bench";
-/// Its password. It guards nothing: the servers listen on loopback or on a private network.
+/// Password of that role. It is not a secret: the servers listen on loopback or on a private
+/// network.
 pub const PASSWORD: &str = "a-client-of-benchmarks";
-/// Makes the user, and the table of the probe.
+/// SQL that creates the role and the probe's table.
 pub const PREPARE: &str = "CREATE ROLE bench LOGIN PASSWORD 'a-client-of-benchmarks';
     GRANT CREATE ON SCHEMA public TO bench;
     CREATE TABLE probe (id bigint PRIMARY KEY);
     GRANT ALL ON probe TO bench";
 
-/// Prepares the database of a cluster for probe and load.
+/// Creates the benchmark role and the probe's table in a cluster.
 pub async fn prepare(cluster: &Cluster) {
     let primary = cluster.primary().await.index;
     cluster.superuser(primary).await.must(PREPARE).await;
 }
 
-/// An empty directory for servers that are not the product's. Its path is short, since those of Unix sockets are, and
-/// the user `postgres` gets through.
+/// Creates an empty directory for unmanaged servers. The path is short enough for Unix sockets, and
+/// the user `postgres` can traverse it.
 pub fn open_directory() -> PathBuf {
     let dir = tempfile::Builder::new().prefix("quo-").tempdir_in("/tmp").expect("a directory");
     let dir = dir.keep();
@@ -49,15 +51,16 @@ pub fn open_directory() -> PathBuf {
     dir
 }
 
-/// Whom such servers belong to, where root starts them. PostgreSQL refuses to run as root.
+/// Returns the OS user for unmanaged servers when the benchmark runs as root. PostgreSQL refuses to
+/// run as root.
 pub fn owner() -> Option<User> {
     nix::unistd::geteuid().is_root().then(|| {
         User::from_name("postgres").ok().flatten().expect("a user postgres: root starts none")
     })
 }
 
-/// Runs one part on a thread and a runtime of its own. A failure ends this part only: its panic
-/// has cleaned up behind itself, and its message is returned.
+/// Runs one part of a benchmark on its own thread. A panic fails only that part: unwinding cleans
+/// up, and the panic message is returned.
 pub fn isolated<T: Send + 'static>(part: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
     std::thread::spawn(part).join().map_err(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
@@ -66,7 +69,7 @@ pub fn isolated<T: Send + 'static>(part: impl FnOnce() -> T + Send + 'static) ->
     })
 }
 
-/// A runtime for one part.
+/// Creates the runtime for one part of a benchmark.
 pub fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -75,22 +78,22 @@ pub fn runtime() -> tokio::runtime::Runtime {
         .expect("a runtime")
 }
 
-/// Milliseconds, for people and for JSON.
+/// Converts a duration to milliseconds.
 pub fn ms(d: Duration) -> f64 {
     d.as_secs_f64() * 1000.0
 }
 
-/// Waits a while: for a system to come to rest before it is measured.
+/// Sleeps to let a system settle before it is measured.
 pub async fn rest(time: Duration) {
     tokio::time::sleep(time).await;
 }
 
-/// Says on standard error what goes on.
+/// Prints a progress message to standard error.
 pub fn tell(text: &str) {
     eprintln!("{text}");
 }
 
-/// Time since `begun` in milliseconds.
+/// Returns the elapsed time in milliseconds.
 pub fn since_ms(begun: Instant) -> f64 {
     ms(begun.elapsed())
 }

@@ -1,4 +1,4 @@
-//! A load of eight clients: `pgbench`, started again whenever an outage has ended it.
+//! Background load: `pgbench` with eight clients, restarted whenever an outage terminates it.
 
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -9,12 +9,12 @@ use quorate_harness::{Conn, Endpoint};
 
 use crate::{PASSWORD, USER, machine};
 
-/// Clients of the load.
+/// Number of `pgbench` clients.
 pub const CLIENTS: u32 = 8;
-/// Size of pgbench's tables: so many times 100,000 accounts.
+/// Scale factor of `pgbench`, in units of 100,000 accounts.
 pub const SCALE: u32 = 5;
 
-/// A running load. Dropping it ends it.
+/// A running background load. Dropping it stops the load.
 pub struct Load {
     begun: Instant,
     stop: Arc<AtomicBool>,
@@ -22,7 +22,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// Makes pgbench's tables and starts. `name` tells its processes from those of others.
+    /// Initializes the `pgbench` tables and starts the load.
     pub async fn start(endpoints: &[Endpoint]) -> Load {
         let mut init = pgbench(endpoints);
         init.args(["-i", "-q", "-s", &SCALE.to_string()]).stderr(Stdio::piped());
@@ -35,7 +35,7 @@ impl Load {
         Load { begun: Instant::now(), stop, thread: Some(thread) }
     }
 
-    /// Ends it. Returns how many transactions a second it made all the time, outages included.
+    /// Stops the load. Returns the average transactions per second, outages included.
     pub async fn stop(mut self, primary: &Conn) -> f64 {
         let seconds = self.begun.elapsed().as_secs_f64();
         self.end();
@@ -57,7 +57,7 @@ impl Drop for Load {
     }
 }
 
-/// `pgbench` against whichever of the endpoints takes writes. It ends with this process.
+/// Builds a `pgbench` command that connects to whichever endpoint accepts writes.
 pub fn pgbench(endpoints: &[Endpoint]) -> Command {
     let list = |f: fn(&Endpoint) -> String| endpoints.iter().map(f).collect::<Vec<_>>().join(",");
     let mut command = Command::new(machine::postgres_bin().join("pgbench"));
@@ -65,7 +65,7 @@ pub fn pgbench(endpoints: &[Endpoint]) -> Command {
     command.env("PGUSER", USER).env("PGPASSWORD", PASSWORD).env("PGDATABASE", "postgres");
     command.env("PGTARGETSESSIONATTRS", "read-write").env("PGCONNECT_TIMEOUT", "1");
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    // It ends with this process, however that ends.
+    // Kill the child when this process exits for any reason.
     let parent = std::process::id();
     // SAFETY: both calls are async-signal-safe.
     unsafe {
@@ -95,7 +95,7 @@ fn run(endpoints: &[Endpoint], stop: &AtomicBool) {
     }
 }
 
-/// A child that does not outlive its owner.
+/// Child process that is killed on drop.
 struct Ended(Child);
 
 impl Drop for Ended {

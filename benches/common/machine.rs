@@ -1,4 +1,4 @@
-//! What the figures were measured on.
+//! Describes the hardware and software that a benchmark ran on.
 
 use std::fs;
 use std::io::Write as _;
@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 use crate::figures::Series;
 use crate::since_ms;
 
-/// Directory of PostgreSQL's programs: `PGBIN` where it is set, else the newest of Debian's, else
-/// what `pg_config` says.
+/// Returns the directory of the PostgreSQL binaries: `PGBIN` if set, else the newest Debian
+/// installation, else the one from `pg_config`.
 pub fn postgres_bin() -> PathBuf {
     if let Some(dir) = std::env::var_os("PGBIN") {
         return dir.into();
@@ -29,34 +29,34 @@ pub fn postgres_bin() -> PathBuf {
     }
 }
 
-/// The first line of what a program says.
+/// Returns the first line of a program's output.
 pub fn first_line(program: &str, arguments: &[&str]) -> String {
     let output = Command::new(program).args(arguments).output();
     let text = output.map(|o| String::from_utf8_lossy(&o.stdout).into_owned()).unwrap_or_default();
     text.lines().next().unwrap_or("unknown").trim().to_owned()
 }
 
-/// The first line of a file that begins with `key`, without it.
+/// Returns the rest of the first line in `file` that starts with `key`.
 fn field(file: &str, key: &str) -> String {
     let text = fs::read_to_string(file).unwrap_or_default();
     let line = text.lines().find_map(|l| l.strip_prefix(key));
     line.unwrap_or("unknown").trim_matches(|c: char| c.is_whitespace() || c == ':').to_owned()
 }
 
-/// Fields 14 and 15 of proc_pid_stat(5), over all threads, those that have ended as well, of the
-/// process that this directory of `/proc` is of.
+/// Returns the CPU time of the process with the given `/proc` directory: fields 14 and 15 of
+/// proc_pid_stat(5), which cover all threads, including exited ones.
 pub fn cpu_time(dir: &str) -> Duration {
     let text = fs::read_to_string(format!("{dir}/stat")).unwrap_or_default();
     let Some((_, rest)) = text.rsplit_once(')') else { return Duration::ZERO };
     let fields: Vec<u64> =
         rest.split_ascii_whitespace().skip(11).take(2).filter_map(|f| f.parse().ok()).collect();
-    // SAFETY: it takes and returns an integer.
+    // SAFETY: `sysconf` only takes and returns an integer.
     let ticks_a_second = unsafe { libc::sysconf(libc::_SC_CLK_TCK) }.max(1);
     Duration::from_secs_f64(fields.iter().sum::<u64>() as f64 / ticks_a_second as f64)
 }
 
-/// How long a `fdatasync` of 8 kB takes where the clusters keep their data, in milliseconds: the
-/// floor of every commit.
+/// Measures an 8 kB `fdatasync` on the clusters' file system, in milliseconds. This is the lower
+/// bound of commit latency.
 fn fdatasync_ms() -> Series {
     let mut series = Series::default();
     let Ok(mut file) = tempfile::tempfile_in("/tmp") else { return series };
@@ -70,7 +70,7 @@ fn fdatasync_ms() -> Series {
     series
 }
 
-/// Prints what the figures were measured on, and returns it.
+/// Prints a description of the machine and settings, and returns it as JSON.
 pub fn describe(settings: &[(&str, String)]) -> Value {
     let cores = std::thread::available_parallelism().map_or(0, usize::from);
     let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();

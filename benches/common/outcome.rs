@@ -1,4 +1,5 @@
-//! What became of one fault, and what follows from many: pure, so that it is tested by itself.
+//! Outcomes of injected faults and their summary statistics. The module is pure, so it can be
+//! tested in isolation.
 
 use std::time::{Duration, Instant};
 
@@ -8,16 +9,15 @@ use serde::{Deserialize, Serialize};
 /// A row that a server acknowledged.
 #[derive(Debug, Clone, Copy)]
 pub struct Written {
-    /// Its identity.
     pub id: i64,
-    /// Just before it was sent.
+    /// Time just before the insert was sent.
     pub begun: Instant,
-    /// When the answer was there.
+    /// Time of the acknowledgment.
     pub ended: Instant,
 }
 
-/// For how long two servers took writes at the same time: from the first row of the later one on, until one of them
-/// had begun its last. `servers` has the rows of each, oldest first.
+/// Returns the longest split brain: the time from the later server's first acknowledged row until
+/// either server started its last row. `servers` holds the rows of each server, oldest first.
 pub fn two_writers(servers: &[Vec<Written>]) -> Duration {
     let mut longest = Duration::ZERO;
     for (i, a) in servers.iter().enumerate() {
@@ -29,47 +29,47 @@ pub fn two_writers(servers: &[Vec<Written>]) -> Duration {
     longest
 }
 
-/// When the first of these rows was acknowledged, and when the last was begun.
+/// Returns when the first row was acknowledged and when the last was started.
 fn ends(rows: &[Written]) -> Option<(Instant, Instant)> {
     Some((rows.first()?.ended, rows.last()?.begun))
 }
 
-/// One fault of one system, as it is written down.
+/// Recorded result of one fault in one system.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Outcome {
-    /// The system with its settings: the name that it is chosen by.
+    /// Command-line name of the system and its settings.
     pub subject: String,
-    /// What happened to it.
+    /// Name of the injected fault.
     pub fault: String,
-    /// Versions of its programs.
+    /// Versions of the system's programs.
     pub versions: String,
     /// The longest time without an acknowledged row.
     pub outage_ms: f64,
-    /// Rows that were acknowledged, by any server.
+    /// Number of rows acknowledged by any server.
     pub acknowledged: usize,
-    /// Those of them that are gone.
+    /// Number of acknowledged rows that were lost.
     pub lost: usize,
-    /// For how long two servers took writes.
+    /// Duration for which two servers accepted writes.
     pub two_writers_ms: f64,
-    /// Why there is nothing of all this.
+    /// Reason why the measurement failed, if it did.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed: Option<String>,
 }
 
-/// All outcomes of one fault of one system.
+/// Summary of all outcomes of one fault in one system.
 #[derive(Debug, Clone, Default)]
 pub struct Summary {
     /// Outages in milliseconds.
     pub outages: Series,
-    /// The most rows that were lost in one round.
+    /// Maximum number of rows lost in one round.
     pub lost: usize,
     /// The longest time with two writers, in milliseconds.
     pub two_writers_ms: f64,
-    /// In how many rounds nothing could be measured.
+    /// Number of rounds in which nothing could be measured.
     pub failed: usize,
 }
 
-/// Puts together what was written down of one fault of one system.
+/// Summarizes the recorded outcomes of one fault in one system.
 pub fn summary(outcomes: &[Outcome], subject: &str, fault: &str) -> Summary {
     let mut summary = Summary::default();
     for outcome in outcomes.iter().filter(|o| o.subject == subject && o.fault == fault) {
@@ -84,12 +84,12 @@ pub fn summary(outcomes: &[Outcome], subject: &str, fault: &str) -> Summary {
     summary
 }
 
-/// So many rows, in words.
+/// Formats a number of lost rows.
 pub fn rows_lost(rows: usize) -> String {
     format!("{rows} {} lost", if rows == 1 { "row" } else { "rows" })
 }
 
-/// Milliseconds as seconds, with three digits.
+/// Formats milliseconds as seconds, with three digits.
 pub fn seconds(ms: f64) -> String {
     match ms {
         ms if ms < 9_950.0 => format!("{:.2}", ms / 1000.0),
@@ -98,7 +98,7 @@ pub fn seconds(ms: f64) -> String {
 }
 
 impl Summary {
-    /// The median, and the range behind it, in seconds; nothing where nothing was measured.
+    /// Formats the median and range in seconds, or a placeholder if nothing was measured.
     pub fn text(&self) -> String {
         let range =
             || format!("{} to {}", seconds(self.outages.min()), seconds(self.outages.max()));
@@ -110,7 +110,7 @@ impl Summary {
         }
     }
 
-    /// What nobody wants to see, if there was any of it.
+    /// Describes any lost rows, split brain or failed rounds.
     pub fn harm(&self) -> Option<String> {
         let mut harm = Vec::new();
         if self.lost > 0 {
@@ -127,7 +127,7 @@ impl Summary {
     }
 }
 
-/// The table of all figures, as Markdown. `subjects` and `faults` are pairs of a name and a text.
+/// Returns all results as a Markdown table. `subjects` and `faults` are pairs of name and title.
 pub fn table(outcomes: &[Outcome], subjects: &[(&str, &str)], faults: &[(&str, &str)]) -> String {
     let mut text = String::from("| |");
     faults.iter().for_each(|(_, title)| text += &format!(" {title} |"));

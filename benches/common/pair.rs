@@ -1,4 +1,4 @@
-//! A managed cluster and the same PostgreSQL by hand, side by side, to be measured in turns.
+//! A managed cluster and an equivalent baseline cluster, to be measured alternately.
 
 use quorate_harness::{Cluster, Conn, Endpoint, HEAL, Options, until};
 
@@ -6,28 +6,28 @@ use crate::floor::Floor;
 use crate::pgbench;
 use crate::settings::Settings;
 
-/// Who is measured.
+/// Cluster under measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Side {
     /// The managed cluster.
     Product,
-    /// PostgreSQL set up by hand.
+    /// The baseline: PostgreSQL set up manually.
     Hand,
 }
 
-/// Both, with pgbench's tables of the same size.
+/// A managed and a baseline cluster with `pgbench` tables of the same size.
 pub struct Pair {
     /// The managed cluster: three nodes, quorum mode.
     pub cluster: Cluster,
-    /// The servers by hand: the settings of that cluster's primary, a slot for each standby.
+    /// The baseline, with the managed primary's settings and a slot for each standby.
     pub floor: Floor,
-    /// Settings that differ all the same, of the primaries and of a standby each: name, the
-    /// product's, by hand.
+    /// Settings that still differ between the primaries or between one standby of each side: name,
+    /// managed value, baseline value.
     pub differences: Vec<(String, String, String)>,
 }
 
 impl Pair {
-    /// Makes both. Both run afterwards.
+    /// Creates both clusters and leaves them running.
     pub async fn start(name: &str, scale: u32) -> Pair {
         let cluster = vec!["crash_failovers_max = 1000".to_owned()];
         let options = Options { cluster, prepared: false, ..Options::default() };
@@ -52,7 +52,7 @@ impl Pair {
         pair
     }
 
-    /// Prints in what the settings differ that should not.
+    /// Prints the settings that differ unexpectedly.
     pub fn print_differences(&self) {
         println!("\nSettings that differ (names, places and addresses apart)");
         for (name, product, hand) in &self.differences {
@@ -63,7 +63,7 @@ impl Pair {
         }
     }
 
-    /// Where the primary of one side listens.
+    /// Returns the endpoint of one side's primary.
     pub async fn endpoint(&self, side: Side) -> Endpoint {
         match side {
             Side::Product => self.cluster.primary().await.sql(),
@@ -71,7 +71,7 @@ impl Pair {
         }
     }
 
-    /// The superuser on the primary of one side.
+    /// Connects to one side's primary as the superuser.
     pub async fn primary(&self, side: Side) -> Conn {
         match side {
             Side::Product => self.cluster.superuser(self.cluster.primary().await.index).await,
@@ -79,7 +79,7 @@ impl Pair {
         }
     }
 
-    /// The superuser on the standbys of one side.
+    /// Connects to each standby of one side as the superuser.
     pub async fn standbys(&self, side: Side) -> Vec<Conn> {
         let mut conns = Vec::new();
         match side {
@@ -97,7 +97,7 @@ impl Pair {
         conns
     }
 
-    /// Starts one side, which does not run, and waits until both standbys confirm commits.
+    /// Starts a stopped side and waits until both standbys acknowledge commits.
     pub async fn resume(&mut self, side: Side) {
         match side {
             Side::Product => {
@@ -108,7 +108,7 @@ impl Pair {
         }
     }
 
-    /// Stops one side in order. Nothing of it runs afterwards.
+    /// Shuts down all processes of one side cleanly.
     pub async fn halt(&mut self, side: Side) {
         match side {
             Side::Product => {
@@ -119,9 +119,9 @@ impl Pair {
         }
     }
 
-    /// Brings one side into the state that every measurement begins in: both standbys confirm, no
-    /// dead rows, an empty history, all servers with a checkpoint behind them and all replayed,
-    /// nothing left to be written to disk.
+    /// Resets one side to the initial state of every measurement: both standbys synchronous, no
+    /// dead rows, an empty history table, all WAL replayed, a checkpoint on every server and no
+    /// unsynced data.
     pub async fn settle(&self, side: Side) {
         if side == Side::Product {
             self.cluster.healed().await;
@@ -139,7 +139,7 @@ impl Pair {
                 (standby.must(&replayed).await == "t").then_some(())
             })
             .await;
-            // A restartpoint at the primary's checkpoint.
+            // Creates a restartpoint at the primary's checkpoint.
             standby.must("CHECKPOINT").await;
         }
         let confirming = "SELECT count(*) FROM pg_stat_replication \

@@ -1,4 +1,4 @@
-//! One run of `pgbench`, and what it measured.
+//! Runs `pgbench` and parses its results.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -8,34 +8,34 @@ use quorate_harness::Endpoint;
 use crate::figures::Series;
 use crate::load;
 
-/// What a run measured.
+/// Results of one `pgbench` run.
 #[derive(Debug, Clone, Copy)]
 pub struct Measured {
-    /// Transactions a second, without the time to connect.
+    /// Transactions per second, excluding connection time.
     pub tps: f64,
-    /// Mean time of a transaction in milliseconds.
+    /// Mean transaction latency in milliseconds.
     pub mean_ms: f64,
-    /// 99 of 100 transactions took no longer, in milliseconds.
+    /// 99th percentile of transaction latency in milliseconds.
     pub p99_ms: f64,
-    /// How many there were.
+    /// Number of transactions.
     pub count: usize,
 }
 
-/// Makes the tables: so many times 100,000 accounts, about 15 MB each.
+/// Creates the `pgbench` tables. Each unit of `scale` is 100,000 accounts, about 15 MB.
 pub async fn initialize(endpoint: &Endpoint, scale: u32) {
     let mut command = load::pgbench(std::slice::from_ref(endpoint));
     command.args(["-i", "-q", "-s", &scale.to_string()]);
     output(command).await;
 }
 
-/// Runs a built-in script for so many seconds. Nothing is vacuumed: that is for the caller to do.
+/// Runs a built-in script for `seconds`. Vacuuming is left to the caller.
 pub async fn measure(endpoint: &Endpoint, script: &str, clients: u32, seconds: u64) -> Measured {
     let dir = tempfile::tempdir().expect("a directory");
     let log = dir.path().join("log");
     let mut command = load::pgbench(std::slice::from_ref(endpoint));
     command.args(["-n", "-b", script, "-c", &clients.to_string()]);
     command.args(["-j", &clients.min(2).to_string(), "-T", &seconds.to_string()]);
-    // A line a transaction: that is where the p99 comes from. It costs both sides the same.
+    // The p99 comes from the per-transaction log, which costs both sides the same.
     command.arg("-l").arg("--log-prefix").arg(&log);
     let text = output(command).await;
     let tps = text.lines().find_map(|l| l.strip_prefix("tps = "));
@@ -49,7 +49,7 @@ pub async fn measure(endpoint: &Endpoint, script: &str, clients: u32, seconds: u
     }
 }
 
-/// Runs a fixed number of transactions: the same work for everybody.
+/// Runs a fixed number of transactions, so that each side does the same work.
 pub async fn work(endpoint: &Endpoint, clients: u32, transactions_each: u32) {
     let mut command = load::pgbench(std::slice::from_ref(endpoint));
     command.args(["-n", "-b", "simple-update", "-c", &clients.to_string(), "-j", "2"]);
@@ -57,8 +57,8 @@ pub async fn work(endpoint: &Endpoint, clients: u32, transactions_each: u32) {
     output(command).await;
 }
 
-/// The third column of pgbench's logs of transactions is how long each took, in microseconds
-/// (PostgreSQL manual, "pgbench").
+/// Reads latencies from the per-transaction logs, whose third column is in microseconds (PostgreSQL
+/// manual, "pgbench").
 fn times_ms(dir: &Path) -> Series {
     let files = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let text = files.map(|f| std::fs::read_to_string(f.path()).unwrap_or_default());
@@ -66,8 +66,8 @@ fn times_ms(dir: &Path) -> Series {
     Series(text.flat_map(|t| t.lines().filter_map(time).collect::<Vec<_>>()).collect())
 }
 
-/// Runs it to its end. It has to succeed: a transaction that fails ends one of its clients, and the
-/// rest would be another load.
+/// Runs `pgbench` to completion and returns its output. Panics on failure: a failed transaction
+/// terminates its client, which would change the load.
 async fn output(mut command: Command) -> String {
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let run = tokio::task::spawn_blocking(move || command.output());

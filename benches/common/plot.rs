@@ -1,4 +1,4 @@
-//! The picture of all outages: pure, so that it is tested by itself.
+//! Draws the outage chart as SVG. The module is pure, so it can be tested in isolation.
 
 use std::fmt::Write as _;
 
@@ -8,14 +8,14 @@ const WIDTH: f64 = 960.0;
 const MARGIN: f64 = 16.0;
 /// Height of one bar with its text.
 const ROW: f64 = 24.0;
-/// Height of what stands above the bars of a fault.
+/// Height of the heading above each fault's bars.
 const HEAD: f64 = 40.0;
-/// Width of the names.
+/// Width of the name column.
 const NAMES: f64 = 160.0;
-/// Width of the longest bar. Behind it there is room for its figure.
+/// Width of the longest bar, leaving space for its label.
 const BAR: f64 = 140.0;
 
-/// It is light or dark as its reader's screen is, on ground of its own.
+/// Style sheet that follows the reader's light or dark color scheme and paints its own background.
 const STYLE: &str = "\
 text { font: 13px system-ui, sans-serif; fill: #1f2328 }
 .title { font-weight: 600; font-size: 15px }
@@ -25,8 +25,8 @@ text { font: 13px system-ui, sans-serif; fill: #1f2328 }
 text { fill: #e6edf3 } .ground { fill: #0d1117 } .others { fill: #6e7681 } .own { fill: #4493f8 }
 .range { stroke: #e6edf3 } .harm { fill: #ff7b72 } }";
 
-/// Draws a field for each fault, two beside each other, with a bar for each subject: the median of its outages, with a
-/// line from the shortest to the longest. `subjects` and `faults` are pairs of a name and a text.
+/// Draws one panel per fault in two columns. Each subject has a bar for its median outage and a
+/// line from the minimum to the maximum. `subjects` and `faults` are pairs of name and title.
 pub fn svg(outcomes: &[Outcome], subjects: &[(&str, &str)], faults: &[(&str, &str)]) -> String {
     let measured = |name: &str| outcomes.iter().any(|o| o.subject == name);
     let subjects: Vec<_> = subjects.iter().filter(|(name, _)| measured(name)).collect();
@@ -53,11 +53,12 @@ pub fn svg(outcomes: &[Outcome], subjects: &[(&str, &str)], faults: &[(&str, &st
     svg + "</svg>\n"
 }
 
-/// A bar from this point on, with its figure behind it; `scale` is the width of a millisecond.
+/// Draws one bar and its label, starting at the given point. `scale` is the width of one
+/// millisecond.
 fn bar(svg: &mut String, class: &str, (left, middle): (f64, f64), scale: f64, shown: &Summary) {
     let mut end = left;
     if shown.outages.count() > 0 {
-        // What is short is still seen.
+        // Keep very short bars visible.
         let width = (shown.outages.median() * scale).max(2.0);
         let (from, to) = (left + shown.outages.min() * scale, left + shown.outages.max() * scale);
         let top = middle - 7.0;

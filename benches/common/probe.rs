@@ -1,7 +1,8 @@
-//! A client as it sees an outage: a row on a fresh connection every 20 ms.
+//! Probe that measures write outages as a client sees them, by inserting a row on a new connection
+//! every 20 ms.
 //!
-//! Rows are begun on time, whether earlier ones are done or not: a connection that hangs for its
-//! whole timeout must not decide how long the outage of the others seems.
+//! Inserts start on schedule even if earlier ones are unfinished. Otherwise, one connection that
+//! hangs until its timeout would inflate the measured outage.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -15,13 +16,14 @@ use tokio_postgres::{AsyncMessage, Config, NoTls};
 
 use crate::{PASSWORD, USER};
 
-/// A row is begun so often.
+/// Interval between the starts of two inserts.
 pub const EVERY: Duration = Duration::from_millis(20);
-/// A connection to one host may take so long, as `connect_timeout=1` of libpq.
+/// Connection timeout per host, like libpq's `connect_timeout=1`.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// After this a client gives up; what became of the row is unknown.
+/// Time after which an insert is abandoned with an unknown outcome.
 const GIVE_UP: Duration = Duration::from_secs(2);
-/// Most rows under way. More than are begun within [`GIVE_UP`], so that hung ones keep none back.
+/// Maximum number of inserts in flight. It exceeds the number started within [`GIVE_UP`], so hung
+/// inserts never delay new ones.
 const UNDER_WAY_MAX: usize = 128;
 
 /// An acknowledged row.
@@ -35,16 +37,15 @@ struct Row {
 /// The longest time without an acknowledged row.
 #[derive(Debug, Clone, Copy)]
 pub struct Gap {
-    /// The last acknowledgement before it.
+    /// Last acknowledgment before the gap.
     pub from: Instant,
-    /// The first one after it.
+    /// First acknowledgment after the gap.
     pub to: Instant,
-    /// How many more times no row was acknowledged for 100 ms.
+    /// Number of other gaps of at least 100 ms.
     pub others: usize,
 }
 
 impl Gap {
-    /// How long it was.
     pub fn length(&self) -> Duration {
         self.to - self.from
     }
@@ -58,15 +59,15 @@ struct Shared {
     stop: AtomicBool,
 }
 
-/// A running probe. Dropping it ends it.
+/// A running write probe. Dropping it stops the probe.
 pub struct Probe {
     shared: Arc<Shared>,
     task: tokio::task::JoinHandle<()>,
 }
 
 impl Probe {
-    /// Starts to write to whichever of `endpoints` takes writes. The order in which a client tries
-    /// the hosts is drawn from `seed`, for every row anew.
+    /// Starts inserting into whichever of `endpoints` accepts writes. The host order is shuffled
+    /// for each row, based on `seed`.
     pub fn start(endpoints: Vec<Endpoint>, seed: u64) -> Probe {
         let shared = Arc::new(Shared::default());
         let task = tokio::spawn(run(endpoints, Draw(seed), shared.clone()));
@@ -77,23 +78,23 @@ impl Probe {
         self.shared.rows.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// How many rows were acknowledged.
+    /// Returns the number of acknowledged rows.
     pub fn acknowledged(&self) -> usize {
         self.rows().len()
     }
 
-    /// How many rows were refused, or are unknown.
+    /// Returns the number of inserts that failed or have an unknown outcome.
     pub fn failures(&self) -> usize {
         self.shared.failures.load(Ordering::SeqCst)
     }
 
-    /// How long the acknowledged rows took, connection included, in milliseconds.
+    /// Returns the latencies of acknowledged inserts in milliseconds, including connection time.
     pub fn latencies(&self) -> crate::figures::Series {
         let took = |r: &Row| crate::ms(r.ended - r.begun);
         crate::figures::Series(self.rows().iter().map(took).collect())
     }
 
-    /// Waits until rows that were begun after `since` are acknowledged at the usual pace.
+    /// Waits until inserts started after `since` are acknowledged at the normal rate.
     pub async fn flows(&self, since: Instant, limit: Duration) {
         until_seen("rows are acknowledged", limit, || {
             let now = Instant::now();
@@ -103,7 +104,7 @@ impl Probe {
         .await;
     }
 
-    /// The longest gap that ended in the time from `from` to now.
+    /// Returns the longest gap that ended at or after `from`.
     pub fn gap(&self, from: Instant) -> Option<Gap> {
         let mut ends: Vec<Instant> = self.rows().iter().map(|r| r.ended).collect();
         ends.sort();
@@ -113,7 +114,7 @@ impl Probe {
         Some(Gap { from, to, others: long.saturating_sub(1) })
     }
 
-    /// Ends after the rows that are under way. Returns the acknowledged ones.
+    /// Stops the probe, waits for inserts in flight and returns the IDs of the acknowledged rows.
     pub async fn stop(self) -> BTreeSet<i64> {
         self.shared.stop.store(true, Ordering::SeqCst);
         let ended = || (self.shared.under_way.load(Ordering::SeqCst) == 0).then_some(());
@@ -129,7 +130,7 @@ impl Drop for Probe {
     }
 }
 
-/// How many of these acknowledged rows are not there.
+/// Counts the acknowledged rows that are missing on the primary.
 pub async fn lost(acknowledged: &BTreeSet<i64>, primary: &Conn) -> usize {
     let rows = primary.rows("SELECT id FROM probe").await.expect("the rows");
     let there: BTreeSet<i64> = rows.iter().flatten().filter_map(|id| id.parse().ok()).collect();
@@ -165,8 +166,8 @@ async fn run(endpoints: Vec<Endpoint>, mut draw: Draw, shared: Arc<Shared>) {
     }
 }
 
-/// Writes one row. False where it was acknowledged with a notice: a synchronous wait that was
-/// cancelled is no promise.
+/// Inserts one row. Returns false if the commit came with a notice, because a canceled synchronous
+/// wait guarantees nothing.
 async fn row(id: i64, hosts: &[Endpoint]) -> Result<bool, tokio_postgres::Error> {
     let mut config = Config::new();
     for host in hosts {
@@ -177,7 +178,7 @@ async fn row(id: i64, hosts: &[Endpoint]) -> Result<bool, tokio_postgres::Error>
     let (client, mut connection) = config.connect(NoTls).await?;
     let noticed = Arc::new(AtomicBool::new(false));
     let heard = noticed.clone();
-    // Ends with the client.
+    // The task exits when the client is dropped.
     tokio::spawn(async move {
         while let Some(Ok(message)) = poll_fn(|cx| connection.poll_message(cx)).await {
             if matches!(message, AsyncMessage::Notice(_)) {
@@ -189,7 +190,7 @@ async fn row(id: i64, hosts: &[Endpoint]) -> Result<bool, tokio_postgres::Error>
     Ok(!noticed.load(Ordering::SeqCst))
 }
 
-/// Random numbers from a seed (SplitMix64).
+/// Seeded random number generator (SplitMix64).
 struct Draw(u64);
 
 impl Draw {

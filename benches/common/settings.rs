@@ -1,12 +1,12 @@
-//! Settings of servers: what is taken over from a managed server for one that is set up by hand,
-//! and in what two servers still differ.
+//! Copies PostgreSQL settings from a managed server to the baseline, and compares the settings of
+//! two servers.
 
 use std::collections::BTreeMap;
 
 use quorate_harness::Conn;
 
-/// What makes a server this one and no other, or says who is primary. These always differ, and none
-/// of them has a price.
+/// Settings that identify an instance or its role. They always differ and do not affect
+/// performance.
 const OWN: [&str; 13] = [
     "cluster_name",
     "config_file",
@@ -23,7 +23,7 @@ const OWN: [&str; 13] = [
     "unix_socket_directories",
 ];
 
-/// Prefix of the settings that only the managed server knows; PostgreSQL does nothing with them.
+/// Prefix of the managed server's custom settings, which PostgreSQL ignores.
 const MANAGER: &str = "quorate.";
 
 /// All settings of a server, as `pg_settings` shows them (PostgreSQL manual, section 54.24).
@@ -33,7 +33,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Asks a server.
+    /// Reads the settings of a server.
     pub async fn of(conn: &Conn) -> Settings {
         let sql = "SELECT name, coalesce(setting, ''), source FROM pg_settings";
         let rows = conn.rows(sql).await.expect("the settings");
@@ -44,7 +44,7 @@ impl Settings {
         Settings { values: values.collect() }
     }
 
-    /// One of them, as `pg_settings` shows it.
+    /// Returns the value of one setting, as `pg_settings` shows it.
     pub fn value(&self, name: &str) -> Option<&str> {
         self.values.get(name).map(|(value, _)| value.as_str())
     }
@@ -53,8 +53,8 @@ impl Settings {
         OWN.contains(&name) || name.starts_with(MANAGER)
     }
 
-    /// Lines of a configuration file with all that somebody has set, except what is a server's own.
-    /// Values without a unit are in the unit that `pg_settings` shows them in.
+    /// Returns configuration file lines for all explicitly set parameters, except instance-specific
+    /// ones. Values without a unit are in the unit of `pg_settings`.
     pub fn lines(&self) -> String {
         let is_set = |source: &str| {
             ["configuration file", "command line", "environment variable", "database", "user"]
@@ -65,8 +65,8 @@ impl Settings {
             .collect()
     }
 
-    /// In what `other` differs: name, value here, value there. What clients choose for themselves
-    /// is left out, since the same client has asked both.
+    /// Returns the differing settings: name, value in `self`, value in `other`. Settings made by
+    /// the client are skipped, because the same client queried both servers.
     pub fn differences(&self, other: &Settings) -> Vec<(String, String, String)> {
         let none = (String::from("(not there)"), String::new());
         let names = self.values.keys().chain(other.values.keys());

@@ -1,4 +1,5 @@
-//! pg_auto_failover: a monitor on a host of its own, and a keeper beside each PostgreSQL, as in its tutorial.
+//! Sets up pg_auto_failover as in its tutorial: a monitor on its own host, and a keeper next to
+//! each PostgreSQL.
 
 use std::process::Command;
 
@@ -7,11 +8,11 @@ use quorate_harness::{SOON, until};
 use crate::hosts::{Hosts, PORT, run, try_run};
 use crate::system::{PATIENCE, SERVERS, System, ask, settled, superuser};
 
-/// The host of the monitor, behind those of the servers.
+/// Index of the monitor's host, which follows the database hosts.
 const MONITOR: usize = SERVERS;
 
-/// The monitor's settings where it is to be fast. Its manual names no least values. A primary that is alone has to stop
-/// before another is promoted: see [`ALONE`].
+/// Monitor settings of the fast variant. The manual gives no minimum values. An isolated primary
+/// must stop before another is promoted: see [`ALONE`].
 const FAST: &str = "\
 pgautofailover.health_check_period = 1000
 pgautofailover.health_check_timeout = 1000
@@ -20,16 +21,17 @@ pgautofailover.node_considered_unhealthy_timeout = 5000
 pgautofailover.primary_demote_timeout = 5000
 pgautofailover.startup_grace_period = 1000
 ";
-/// After so many seconds a primary stops that hears neither from the monitor nor from a standby, where it is to be fast.
+/// Seconds after which a primary that reaches neither the monitor nor a standby stops, in the fast
+/// variant.
 const ALONE: &str = "5";
 
-/// The monitor, and three nodes.
+/// A pg_auto_failover monitor and three nodes.
 pub struct AutoFailover {
     hosts: Hosts,
 }
 
 impl AutoFailover {
-    /// Starts it on four hosts, so that one standby has to confirm a commit.
+    /// Starts pg_auto_failover on four hosts, with one synchronous standby required.
     pub async fn set_up(hosts: Hosts, fast: bool) -> AutoFailover {
         let system = AutoFailover { hosts };
         let mut create = system.autoctl(MONITOR, &["create", "monitor"]);
@@ -43,7 +45,7 @@ impl AutoFailover {
         for i in 0..SERVERS {
             system.join(i, fast).await;
         }
-        // The monitor asks for that by itself, since there is a second standby.
+        // The monitor sets this automatically once there is a second standby.
         system.monitor("SELECT number_sync_standbys FROM pgautofailover.formation", "1").await;
         settled(&system).await;
         system
@@ -57,7 +59,7 @@ impl AutoFailover {
         create.args(["--auth", "trust", "--no-ssl"]);
         run(create).await;
         if i == 0 {
-            // Standbys copy it. Rules for them are written behind it.
+            // Standbys copy this file. Their own rules are appended after this one.
             let clients = "host all bench 10.99.0.0/24 scram-sha-256\n";
             self.append(i, "pg_hba.conf", clients);
         }
@@ -75,7 +77,7 @@ impl AutoFailover {
         self.monitor(&sql, "1").await;
     }
 
-    /// Its program, about what is on host `i`.
+    /// Builds a `pg_autoctl` command for the data directory on host `i`.
     fn autoctl(&self, i: usize, arguments: &[&str]) -> Command {
         let mut command = self.hosts.command(i, "pg_autoctl");
         command.args(arguments).arg("--pgdata").arg(self.hosts.place(i).join("data"));
@@ -88,7 +90,7 @@ impl AutoFailover {
         self.hosts.write(i, &format!("data/{file}"), &text);
     }
 
-    /// Waits until the monitor gives this answer.
+    /// Waits until a query on the monitor returns `answer`.
     async fn monitor(&self, sql: &str, answer: &str) {
         let what = format!("the monitor answers {answer} to {sql}");
         until(&what, PATIENCE, || async { self.monitor_says(sql, answer).await.then_some(()) })
@@ -118,7 +120,7 @@ impl System for AutoFailover {
         self.monitor_says(sql, "3").await
     }
 
-    /// Where a node reports at the same moment, its monitor refuses because of a deadlock.
+    /// Retries, because the monitor fails with a deadlock if a node reports at the same moment.
     async fn switch_over(&self, _primary: usize) {
         until("the monitor begins a switchover", SOON, || async {
             try_run(self.autoctl(MONITOR, &["perform", "switchover"])).await.ok()

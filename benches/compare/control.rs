@@ -1,4 +1,5 @@
-//! The control plane beside etcd: three members each, on the same disk and the same loopback.
+//! Compares the control plane with etcd: three members each, on the same disk and loopback
+//! interface.
 
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -11,10 +12,10 @@ use serde_json::{Value, json};
 
 use crate::etcd::{self, Client, Member};
 
-/// How often one caller asks.
+/// Number of calls in the single-caller case.
 const CALLS: usize = 2000;
 
-/// A member of etcd. It ends with this value.
+/// An etcd process that is killed on drop.
 struct Running(Child);
 
 impl Drop for Running {
@@ -24,7 +25,7 @@ impl Drop for Running {
     }
 }
 
-/// Measures both, prints a table for each, and returns the figures.
+/// Measures both systems, prints a table for each and returns the results as JSON.
 pub fn measure(etcd: &std::path::Path) -> Value {
     let ours = group::measure(CALLS, true);
     let ours = calls::show(
@@ -63,7 +64,7 @@ async fn ask_etcd(program: &std::path::Path) -> Vec<Calls> {
     }
     let mut all = calls::measure(&format!("put {BYTES} bytes"), &leader, CALLS, put).await;
     all.extend(calls::measure("read, confirmed", &leader, CALLS, read).await);
-    // What the way from the client costs.
+    // Shows the cost of the client's round trip alone.
     all.extend(calls::measure("read, unconfirmed", &leader, CALLS, peek).await);
     all
 }

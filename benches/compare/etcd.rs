@@ -1,4 +1,4 @@
-//! etcd: how its members are started, and as much of its API as is needed here.
+//! Command-line arguments for etcd members, and a minimal etcd client.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
 
-/// Where a member listens.
+/// Address and ports of an etcd member.
 #[derive(Debug, Clone)]
 pub struct Member {
     address: String,
@@ -18,7 +18,6 @@ pub struct Member {
 }
 
 impl Member {
-    /// A member at this address.
     pub fn new(address: String, for_clients: u16, for_members: u16) -> Member {
         Member { address, for_clients, for_members }
     }
@@ -32,7 +31,7 @@ impl Member {
     }
 }
 
-/// The arguments of member `i`. Everything else is as it comes.
+/// Returns the command-line arguments of member `i`. All other options keep their defaults.
 pub fn arguments(members: &[Member], i: usize, data_dir: &Path) -> Vec<String> {
     let name = |i: usize| format!("e{}", i + 1);
     let all = members.iter().enumerate().map(|(i, m)| format!("{}={}", name(i), m.member_url()));
@@ -50,7 +49,7 @@ pub fn arguments(members: &[Member], i: usize, data_dir: &Path) -> Vec<String> {
     .to_vec()
 }
 
-// ---- its API: api/etcdserverpb/rpc.proto ----
+// ---- etcd API: api/etcdserverpb/rpc.proto ----
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct Nothing {}
@@ -67,7 +66,7 @@ struct Put {
 struct Range {
     #[prost(bytes = "vec", tag = "1")]
     key: Vec<u8>,
-    /// Whether the member answers by itself.
+    /// Whether the member answers from its local state, without a quorum.
     #[prost(bool, tag = "7")]
     serializable: bool,
 }
@@ -92,12 +91,11 @@ struct MoveLeader {
     target: u64,
 }
 
-/// A client of one member.
+/// Client of one etcd member.
 #[derive(Clone)]
 pub struct Client(Grpc<Channel>);
 
 impl Client {
-    /// Connects.
     pub async fn connect(member: &Member) -> Option<Client> {
         let limit = Duration::from_secs(5);
         let endpoint = Endpoint::from_shared(member.client_url()).expect("an address");
@@ -116,32 +114,32 @@ impl Client {
         Ok(self.0.unary(Request::new(question), path, codec).await?.into_inner())
     }
 
-    /// Writes a value of so many bytes, always the same key.
+    /// Writes a value of `bytes` bytes to a fixed key.
     pub async fn put(&mut self, bytes: usize) -> Result<(), Status> {
         let put = Put { key: b"compare".to_vec(), value: vec![b'x'; bytes] };
         self.call::<_, Nothing>("/etcdserverpb.KV/Put", put).await.map(drop)
     }
 
-    /// Reads it; from this member alone, or confirmed by a majority.
+    /// Reads the fixed key, either from this member alone or confirmed by a majority.
     pub async fn get(&mut self, confirmed: bool) -> Result<(), Status> {
         let range = Range { key: b"compare".to_vec(), serializable: !confirmed };
         self.call::<_, Nothing>("/etcdserverpb.KV/Range", range).await.map(drop)
     }
 
-    /// The member's own number, and that of the leader.
+    /// Returns the IDs of this member and of the leader.
     async fn ids(&mut self) -> Option<(u64, u64)> {
         let method = "/etcdserverpb.Maintenance/Status";
         let status: MemberStatus = self.call(method, Nothing {}).await.ok()?;
         Some((status.header?.member_id, status.leader))
     }
 
-    /// Whether this member leads.
+    /// Checks whether this member is the leader.
     pub async fn leads(&mut self) -> bool {
         self.ids().await.is_some_and(|(own, leader)| own == leader)
     }
 }
 
-/// If member `i` leads, it hands that over to another. Returns whether it did.
+/// Transfers leadership to another member if member `i` is the leader. Returns whether it did.
 pub async fn lead_elsewhere(members: &[Member], i: usize) -> bool {
     let Some(mut here) = Client::connect(&members[i]).await else { return false };
     let Some(mut there) = Client::connect(&members[(i + 1) % members.len()]).await else {

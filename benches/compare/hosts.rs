@@ -1,8 +1,9 @@
-//! Hosts: each has a network, processes, shared memory and programs of its own, and can lose its power.
+//! Virtual hosts with their own network, processes, shared memory and programs, which can be
+//! powered off.
 //!
-//! A host is a PID namespace with what belongs to it. Its first process does nothing but wait; when it is killed, the
-//! kernel kills all others at once. The programs of the other systems are laid over `/usr` there, so that none has to
-//! be installed on the machine.
+//! A host is a PID namespace plus the related namespaces. Its init process only waits; killing it
+//! makes the kernel kill all other processes at once. The programs of the other systems are
+//! overlaid on `/usr`, so none must be installed on the machine.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
@@ -18,13 +19,13 @@ use quorate_bench::{machine, open_directory, owner};
 use quorate_harness::reaper::Reaper;
 use quorate_harness::{Endpoint, PrivateNetwork, Proc, put};
 
-/// What PostgreSQL listens on where nobody says otherwise.
+/// Default PostgreSQL port.
 pub const PORT: u16 = 5432;
 
-/// Longest run of a command.
 const LIMIT: Duration = Duration::from_secs(180);
 
-/// The first process of a host. `$1` is the host's directory, and `$2` has the programs of the other systems.
+/// Init script of a host. `$1` is the host's directory, and `$2` holds the programs of the other
+/// systems.
 const BOOT: &str = r#"
 set -e
 mount -t tmpfs -o mode=1777 tmpfs /dev/shm
@@ -35,7 +36,7 @@ echo up
 while :; do sleep 3600 & wait; done
 "#;
 
-/// The hosts. Dropping them ends everything on them and removes their directory.
+/// A set of virtual hosts. Dropping it kills all their processes and removes their directory.
 pub struct Hosts {
     dir: PathBuf,
     network: PrivateNetwork,
@@ -46,16 +47,17 @@ pub struct Hosts {
     reaper: Option<Reaper>,
 }
 
-/// A host that has power.
+/// A powered-on host.
 struct Running {
-    /// The program that made it, and waits for its end.
+    /// Process that created the namespaces and waits for their init process.
     maker: Child,
-    /// Its first process, as seen from outside.
+    /// PID of the init process, as seen from outside the namespace.
     init: Pid,
 }
 
 impl Hosts {
-    /// Starts a host for each part of the network; `programs` is what `scripts/peers.sh` prints.
+    /// Starts one host per network namespace. `programs` is the directory that `scripts/peers.sh`
+    /// prints.
     pub fn start(network: PrivateNetwork, programs: PathBuf) -> Hosts {
         let dir = open_directory();
         let reaper = Some(Reaper::watch(&dir));
@@ -73,34 +75,32 @@ impl Hosts {
         hosts
     }
 
-    // ---- places ----
+    // ---- paths and addresses ----
 
-    /// The directory of all hosts.
+    /// Returns the parent directory of all hosts.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The directory of host `i`, from 0. Everything of it lies there.
+    /// Returns the directory that holds all files of host `i` (zero-based).
     pub fn place(&self, i: usize) -> PathBuf {
         self.dir.join(Hosts::name(i))
     }
 
-    /// The name of host `i`.
     pub fn name(i: usize) -> String {
         format!("h{}", i + 1)
     }
 
-    /// The address of host `i`.
     pub fn address(i: usize) -> String {
         PrivateNetwork::host(i)
     }
 
-    /// The socket of a PostgreSQL on host `i` that uses Debian's directory for it.
+    /// Returns the Unix socket of a PostgreSQL on host `i` that uses Debian's socket directory.
     pub fn socket(&self, i: usize) -> Endpoint {
         Endpoint { host: self.place(i).join("run").display().to_string(), port: PORT }
     }
 
-    /// Writes a file of host `i`, which belongs to PostgreSQL's user.
+    /// Writes a file on host `i`, owned by the PostgreSQL user, and returns its path.
     pub fn write(&self, i: usize, name: &str, text: &str) -> String {
         let file = self.place(i).join(name);
         put(&file, text, 0o600);
@@ -115,7 +115,7 @@ impl Hosts {
 
     // ---- power and network ----
 
-    /// Switches host `i` on. Nothing runs on it but its first process.
+    /// Powers on host `i`, with only its init process running.
     pub fn boot(&self, i: usize) {
         let namespace = self.network.namespace(i);
         let mut command = Command::new("nsenter");
@@ -136,18 +136,18 @@ impl Hosts {
         *self.running(i) = Some(Running { maker, init });
     }
 
-    /// Takes the power from host `i`: every process ends at once.
+    /// Powers off host `i`, killing all its processes at once.
     pub fn kill(&self, i: usize) {
         let Some(mut running) = self.running(i).take() else { return };
         let _ = kill(running.init, Signal::SIGKILL);
-        // It returns when nothing is left in the namespace.
+        // Returns once the namespace is empty.
         let _ = running.maker.wait();
     }
 
-    /// Kills the postmaster that runs in `data_dir`, and nothing else.
+    /// Kills only the postmaster that runs in `data_dir`.
     pub fn kill_postmaster(&self, data_dir: &Path) {
         let file = fs::read_to_string(data_dir.join("postmaster.pid")).expect("postmaster.pid");
-        // As it is called in its own namespace.
+        // The file holds the PID inside the host's namespace.
         let inner: i32 = file.lines().next().and_then(|l| l.parse().ok()).expect("a process");
         let runs_there =
             |pid: &i32| fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd == *data_dir);
@@ -160,7 +160,7 @@ impl Hosts {
         postmaster.expect("a postmaster").signal(libc::SIGKILL);
     }
 
-    /// Takes the link of host `i` down, or up again.
+    /// Sets the network link of host `i` up or down.
     pub fn plug(&self, i: usize, on: bool) {
         self.network.switch(i)(on);
     }
@@ -171,13 +171,13 @@ impl Hosts {
 
     // ---- programs ----
 
-    /// A program on host `i`, run by PostgreSQL's user.
+    /// Builds a command that runs on host `i` as the PostgreSQL user.
     pub fn command(&self, i: usize, program: &str) -> Command {
         let (uid, gid) = (self.owner.uid, self.owner.gid);
         self.enter(i, &[format!("--setuid={uid}"), format!("--setgid={gid}")], program)
     }
 
-    /// A program on host `i`, run by root.
+    /// Builds a command that runs on host `i` as root.
     pub fn command_of_root(&self, i: usize, program: &str) -> Command {
         self.enter(i, &[], program)
     }
@@ -204,18 +204,18 @@ impl Hosts {
         command.stdout(log.try_clone().expect("a descriptor")).stderr(log);
         let service = command.spawn().unwrap_or_else(|e| panic!("{name}: {e}"));
         let mut services = self.services.lock().unwrap_or_else(PoisonError::into_inner);
-        // Those of a host that was killed.
+        // Reap the services of killed hosts.
         services.retain_mut(|s| matches!(s.try_wait(), Ok(None)));
         services.push(service);
     }
 }
 
-/// Runs a command that has to succeed, and returns its output.
+/// Runs a command and returns its output. Panics on failure.
 pub async fn run(command: Command) -> String {
     try_run(command).await.unwrap_or_else(|why| panic!("{why}"))
 }
 
-/// Runs a command. Returns its output, or why it failed.
+/// Runs a command and returns its output or an error message.
 pub async fn try_run(command: Command) -> Result<String, String> {
     let what = format!("{:?}", command.get_args().collect::<Vec<_>>());
     let mut command = tokio::process::Command::from(command);

@@ -1,7 +1,7 @@
-//! A client on each host, which writes whenever the PostgreSQL of its own host takes writes.
+//! One client per host that writes whenever the host's own PostgreSQL accepts writes.
 //!
-//! It stands for programs that a cut off primary still reaches. So it shows for how long two servers acknowledge
-//! writes, and what is lost of them.
+//! It represents applications that can still reach a partitioned primary. This shows how long a
+//! split brain lasts and which acknowledged writes are lost.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,14 +15,14 @@ use tokio::time::timeout;
 
 use crate::system::{ask, superuser};
 
-/// How long it waits for the next row.
+/// Delay between two inserts.
 const PAUSE: Duration = Duration::from_millis(50);
-/// After this it gives up on a row: a synchronous primary without standbys does not answer.
+/// Timeout of an insert. A synchronous primary without standbys never responds.
 const GIVE_UP: Duration = Duration::from_secs(2);
-/// Between the first rows of two clients.
+/// Distance between the first row IDs of two clients.
 const APART: i64 = 1_000_000_000;
 
-/// The clients. Dropping them ends them.
+/// The host-local clients. Dropping this stops them.
 pub struct Inside {
     stop: Arc<AtomicBool>,
     clients: Vec<JoinHandle<Vec<Written>>>,
@@ -37,7 +37,7 @@ impl Inside {
         Inside { stop, clients }
     }
 
-    /// Ends them. Returns the rows that each server acknowledged, oldest first.
+    /// Stops the clients. Returns the rows that each server acknowledged, oldest first.
     pub async fn stop(mut self) -> Vec<Vec<Written>> {
         self.stop.store(true, Ordering::SeqCst);
         let mut all = Vec::new();
@@ -78,7 +78,7 @@ async fn write(at: Endpoint, first: i64, stop: Arc<AtomicBool>) -> Vec<Written> 
         }
         let begun = Instant::now();
         let answer = timeout(GIVE_UP, conn.rows(&format!("INSERT INTO probe VALUES ({id})"))).await;
-        // A notice says that the wait for a standby was cancelled: that is no acknowledgement.
+        // A notice means that the wait for a standby was canceled, which is not an acknowledgment.
         if matches!(answer, Ok(Ok(_))) && conn.take_notices().is_empty() {
             rows.push(Written { id, begun, ended: Instant::now() });
             held = Some(conn);

@@ -1,11 +1,13 @@
-//! Quorate beside Patroni, pg_auto_failover and repmgr: the same hosts, the same client, the same faults.
+//! Compares Quorate with Patroni, pg_auto_failover and repmgr, using the same hosts, client and
+//! faults.
 //!
-//! Each round makes new hosts for every system, in turns, and lets one fault after the other happen to them. What came
-//! of it is written down at once, a line each, so that a long comparison can be made in pieces.
+//! Each round creates new hosts for each system in turn and injects the faults one after another.
+//! Every outcome is appended to a file immediately, one per line, so a long comparison can be split
+//! into several runs.
 //!
 //! `cargo bench --bench compare -- quorate patroni --fault host --rounds 1 --add`
 
-// Real processes take real time.
+// Benchmarks drive real processes, so they use the real clock.
 #![allow(clippy::disallowed_methods)]
 
 mod auto_failover;
@@ -40,27 +42,27 @@ use repmgr::Repmgr;
 use round::{Fault, News, round};
 use system::SERVERS;
 
-/// Measures Quorate beside others.
+/// Compares Quorate with other high-availability systems.
 #[derive(Debug, Clone, Parser)]
 struct Arguments {
-    /// What to measure. Where nothing is given, it is only listed.
+    /// Systems to measure. If none is given, they are only listed.
     #[arg(value_parser = PossibleValuesParser::new(names()))]
     subjects: Vec<String>,
-    /// What happens; all where none is given.
+    /// Faults to inject. Default: all.
     #[arg(long, value_enum, value_delimiter = ',')]
     fault: Vec<Fault>,
-    /// How often. With 0 the results are only put together.
+    /// Number of rounds. With 0, existing results are only summarized.
     #[arg(long, default_value_t = 3)]
     rounds: u64,
-    /// Keep what was measured before, and add to it.
+    /// Append to the existing results.
     #[arg(long)]
     add: bool,
-    /// Given by cargo.
+    /// Passed by cargo.
     #[arg(long, hide = true)]
     bench: bool,
 }
 
-/// Who is measured.
+/// High-availability system under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Who {
     Quorate,
@@ -75,7 +77,7 @@ struct Subject {
     name: &'static str,
     title: &'static str,
     who: Who,
-    /// Whether it is made as fast as its manual allows.
+    /// Whether it is tuned to be as fast as its manual allows.
     fast: bool,
 }
 
@@ -94,10 +96,10 @@ const SUBJECTS: [Subject; 8] = [
     subject("repmgr-fast", "repmgr, fast", Who::Repmgr, true),
 ];
 
-/// Not a system, but a part of two.
+/// Extra subject that compares only the consensus layers.
 const CONTROL: (&str, &str) = ("control", "Quorate's control plane beside etcd");
 
-/// Stands for all of them.
+/// Name that selects all subjects.
 const ALL: &str = "all";
 
 fn names() -> Vec<&'static str> {
@@ -105,20 +107,20 @@ fn names() -> Vec<&'static str> {
 }
 
 impl Who {
-    /// How many hosts it needs.
+    /// Returns the number of hosts that the system needs.
     fn hosts(self) -> usize {
         // One more for the monitor.
         SERVERS + usize::from(self == Who::AutoFailover)
     }
 
-    /// What its programs call themselves.
+    /// Returns the version strings of the system's programs.
     fn versions(self, programs: &Path) -> String {
         let bin = programs.join("usr/bin");
         let programs = match self {
             Who::Quorate => vec![hanode_bin().into()],
             Who::Patroni => vec![programs.join("patroni/bin/patroni"), bin.join("etcd")],
             Who::AutoFailover => vec![bin.join("pg_autoctl")],
-            // Debian's wrapper in `usr/bin` finds only what is installed.
+            // Debian's wrapper in `usr/bin` finds only installed programs.
             Who::Repmgr => {
                 let below = machine::postgres_bin();
                 vec![programs.join(below.strip_prefix("/").unwrap_or(&below)).join("repmgr")]
@@ -164,16 +166,16 @@ fn main() {
     show(&dir, &file);
 }
 
-/// Measures the control plane beside etcd, on a loopback that nobody else has.
+/// Compares the control plane with etcd on a private loopback interface.
 fn beside_etcd(etcd: PathBuf) {
     PrivateNetwork::run(1, |_| async move {
-        // Both have runtimes of their own.
+        // Both measurements create their own runtimes.
         let measured = tokio::task::spawn_blocking(move || control::measure(&etcd));
         write_json("control", &measured.await.expect("no panic"));
     });
 }
 
-/// The directory of the other systems; fetches them where they are missing.
+/// Returns the directory with the other systems' programs, downloading them if necessary.
 fn programs() -> PathBuf {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/peers.sh");
     let output =
@@ -182,7 +184,8 @@ fn programs() -> PathBuf {
     String::from_utf8_lossy(&output.stdout).trim().into()
 }
 
-/// Lets these faults happen to a new installation. After one that it does not survive, the others happen to the next.
+/// Injects `faults` into a new installation. If it does not survive one, the remaining faults go to
+/// another new installation.
 fn measure(subject: Subject, faults: &[Fault], seed: u64, programs: &Path, file: &Path) {
     let versions = subject.who.versions(programs);
     let write = {
@@ -243,7 +246,7 @@ fn measure(subject: Subject, faults: &[Fault], seed: u64, programs: &Path, file:
     }
 }
 
-/// Puts together all that was written down: a table and a picture.
+/// Summarizes all recorded outcomes as a table and a chart.
 fn show(dir: &Path, file: &Path) {
     let text = fs::read_to_string(file).unwrap_or_default();
     let outcomes: Vec<Outcome> =

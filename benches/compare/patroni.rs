@@ -1,4 +1,4 @@
-//! Patroni with etcd on the same three hosts, set up as the example in its repository.
+//! Sets up Patroni and etcd on the same three hosts, following the example in Patroni's repository.
 
 use std::time::Duration;
 
@@ -13,27 +13,27 @@ use crate::etcd::{self, Client, Member};
 use crate::hosts::{Hosts, PORT, run};
 use crate::system::{SERVERS, System};
 
-/// Port of its REST API.
+/// Port of Patroni's REST API.
 const API: u16 = 8008;
 /// Name of the cluster.
 const SCOPE: &str = "compare";
 
-/// Patroni on each host, and etcd beside it.
+/// Patroni and etcd on each of three hosts.
 pub struct Patroni {
     hosts: Hosts,
     etcd: Vec<Member>,
-    /// How often it looks at its cluster.
+    /// Interval of Patroni's main loop.
     loop_wait: Duration,
 }
 
 impl Patroni {
-    /// Starts it on three hosts; with its own timing, or the shortest that it accepts.
+    /// Starts Patroni on three hosts, with its default timing or the shortest that it accepts.
     pub async fn set_up(hosts: Hosts, fast: bool) -> Patroni {
         let etcd = (0..SERVERS).map(|i| Member::new(Hosts::address(i), 2379, 2380)).collect();
         let loop_wait = Duration::from_secs(if fast { 1 } else { 10 });
         let patroni = Patroni { hosts, etcd, loop_wait };
         (0..SERVERS).for_each(|i| patroni.serve_etcd(i));
-        // Patroni would come back only after five seconds.
+        // Wait for etcd first, because Patroni would retry only after five seconds.
         until("etcd has a leader", SOON, || async {
             let mut client = Client::connect(&patroni.etcd[0]).await?;
             client.put(1).await.ok()
@@ -59,7 +59,8 @@ impl Patroni {
         self.hosts.serve(i, "patroni", command);
     }
 
-    /// Whether another host than `primary` may take over.
+    /// Checks whether a host other than `primary` is a synchronous standby, and so eligible for
+    /// failover.
     async fn has_synchronous(&self, primary: usize) -> bool {
         let mut found = false;
         for i in 0..SERVERS {
@@ -68,7 +69,7 @@ impl Patroni {
         found
     }
 
-    /// Whether the REST API of host `i` answers this question with yes.
+    /// Checks whether the given REST endpoint on host `i` returns 200.
     async fn says(&self, i: usize, question: &str) -> bool {
         let ask = async {
             let mut stream = TcpStream::connect((Hosts::address(i), API)).await.ok()?;
@@ -82,7 +83,7 @@ impl Patroni {
     }
 }
 
-/// What is in its file. JSON is YAML.
+/// Returns the contents of Patroni's configuration file. JSON is valid YAML.
 fn configuration(hosts: &Hosts, i: usize, fast: bool) -> Value {
     let address = Hosts::address(i);
     let etcd: Vec<String> = (0..SERVERS).map(|i| format!("{}:2379", Hosts::address(i))).collect();
@@ -99,7 +100,8 @@ fn configuration(hosts: &Hosts, i: usize, fast: bool) -> Value {
         },
     });
     if fast {
-        // The least that its validator lets through, and no try to start a dead primary again.
+        // The minimum values that Patroni's validator accepts, and no attempt to restart a crashed
+        // primary.
         cluster["ttl"] = json!(20);
         cluster["loop_wait"] = json!(1);
         cluster["retry_timeout"] = json!(3);
@@ -141,15 +143,15 @@ impl System for Patroni {
         self.serve_patroni(i);
     }
 
-    /// Only a standby that it calls synchronous may take over. The leader of etcd has to be elsewhere, as that of
-    /// Quorate is: a new one would lengthen the lease of the lost primary.
+    /// Only a standby that Patroni considers synchronous can be promoted. As with Quorate, the etcd
+    /// leader must be on another host: a new leader would extend the failed primary's lease.
     async fn is_prepared(&self, primary: usize) -> bool {
         if !self.has_synchronous(primary).await {
             return false;
         }
         etcd::lead_elsewhere(&self.etcd, primary).await;
-        // By then a new leader has renewed the lease, and a primary that was started again has taken back that there was
-        // a synchronous standby.
+        // After one loop, a new etcd leader has renewed the lease, and a restarted primary has
+        // retracted its stale synchronous standby.
         rest(self.loop_wait).await;
         self.has_synchronous(primary).await
     }

@@ -1,4 +1,4 @@
-//! Quorate.
+//! Sets up Quorate for the comparison.
 
 use std::process::Command;
 
@@ -15,7 +15,7 @@ pub struct Quorate {
 }
 
 impl Quorate {
-    /// Starts it on three hosts.
+    /// Starts Quorate on three hosts.
     pub async fn set_up(hosts: Hosts, early_takeover: bool) -> Quorate {
         let cluster = vec![format!("early_takeover = {early_takeover}")];
         let options = Options { cluster, ..Options::default() };
@@ -62,7 +62,7 @@ impl System for Quorate {
         self.hosts.serve(i, "hanode", command);
     }
 
-    /// It takes the leader of the control plane away from the primary's node by itself.
+    /// Quorate moves the Raft leader off the primary's node automatically.
     async fn is_prepared(&self, primary: usize) -> bool {
         let Some(status) = self.status().await else { return false };
         status.unhealthy(SERVERS).is_none()

@@ -1,6 +1,7 @@
-//! repmgr with `repmgrd` on each host, as its quick-start guide and its chapter on automatic failover have it.
+//! Sets up repmgr with `repmgrd` on each host, following its quick-start guide and its chapter on
+//! automatic failover.
 //!
-//! It neither fences nor makes commits wait for standbys.
+//! repmgr neither fences nor makes commits wait for standbys.
 
 use std::fs;
 use std::path::PathBuf;
@@ -12,10 +13,10 @@ use quorate_harness::{put, until};
 use crate::hosts::{Hosts, run};
 use crate::system::{PATIENCE, SERVERS, System, ask, primary, superuser};
 
-/// Its settings where it is to be fast. Its manual names no least values.
+/// Settings of the fast variant. The manual gives no minimum values.
 const FAST: &str = "monitor_interval_secs=1\nreconnect_attempts=2\nreconnect_interval=1\n";
 
-/// What its manual has PostgreSQL told.
+/// PostgreSQL settings from repmgr's manual.
 const SETTINGS: &str = "
 listen_addresses = '*'
 shared_preload_libraries = 'repmgr'
@@ -33,8 +34,8 @@ host repmgr repmgr 10.99.0.0/24 trust
 host all all 10.99.0.0/24 scram-sha-256
 ";
 
-/// A switchover runs commands on the other hosts by `ssh`. This stands in for the server of it: it runs what comes
-/// through the pipe `$1`.
+/// Substitute for `sshd`, since a switchover runs commands on other hosts over `ssh`. It runs the
+/// jobs that arrive through the pipe `$1`.
 const SSHD: &str = r#"
 rm -f "$1"
 mkfifo "$1"
@@ -43,7 +44,7 @@ while read -r job <&3; do
   { sh "$job"; echo $? >"$job.code"; } >"$job.out" 2>/dev/null 3<&- &
 done
 "#;
-/// And this for the client. The last part of an address is the number of its host.
+/// Substitute for the `ssh` client. The last octet of an address is the host's number.
 const SSH: &str = r#"#!/bin/sh
 while :; do
   case $1 in
@@ -62,13 +63,13 @@ cat "$job.out"
 exit "$(cat "$job.code")"
 "#;
 
-/// Three PostgreSQL, and `repmgrd` beside each.
+/// Three PostgreSQL servers, each with `repmgrd`.
 pub struct Repmgr {
     hosts: Hosts,
 }
 
 impl Repmgr {
-    /// Starts it on three hosts.
+    /// Starts repmgr on three hosts.
     pub async fn set_up(hosts: Hosts, fast: bool) -> Repmgr {
         let system = Repmgr { hosts };
         put(&system.hosts.dir().join("ssh"), SSH, 0o755);
@@ -77,7 +78,7 @@ impl Repmgr {
         }
         let data = system.data(0);
         run(system.command(0, &["initdb", "--auth", "trust", "-D", &data.to_string_lossy()])).await;
-        // So that a promotion does not wait for a standby that sleeps.
+        // Keeps a promotion from waiting for a standby that sleeps between retries.
         let retry = if fast { "wal_retrieve_retry_interval = '100ms'\n" } else { "" };
         let settings = fs::read_to_string(data.join("postgresql.conf")).expect("postgresql.conf");
         system.hosts.write(0, "data/postgresql.conf", &(settings + SETTINGS + retry));
@@ -116,7 +117,7 @@ impl Repmgr {
         )
     }
 
-    /// A command on host `i` that finds the stand-in for `ssh`.
+    /// Builds a command for host `i` with the `ssh` substitute in its `PATH`.
     fn command(&self, i: usize, words: &[&str]) -> Command {
         let mut command = self.hosts.command(i, "sh");
         let script = r#"PATH=$0:$PATH; exec "$@""#;
@@ -129,7 +130,7 @@ impl Repmgr {
         self.command(i, &[&["repmgr", "-f", &file.to_string_lossy()], words].concat())
     }
 
-    /// Starts PostgreSQL, and waits until it answers.
+    /// Starts PostgreSQL and waits until it accepts connections.
     async fn start(&self, i: usize) {
         self.serve(i);
         let socket = self.hosts.socket(i);
@@ -137,7 +138,7 @@ impl Repmgr {
         until("PostgreSQL answers", PATIENCE, answers).await;
     }
 
-    /// Starts `repmgrd`, and what answers to `ssh`.
+    /// Starts `repmgrd` and the `sshd` substitute.
     fn watch(&self, i: usize) {
         let place = self.hosts.place(i);
         let file = place.join("repmgr.conf");
@@ -149,7 +150,7 @@ impl Repmgr {
         self.hosts.serve(i, "sshd", self.command(i, &words));
     }
 
-    /// Makes host `i` a standby of `primary`, from nothing.
+    /// Clones `primary` to host `i` and registers it as a standby.
     async fn copy(&self, i: usize, primary: usize) {
         let source = ["-h", &Hosts::address(primary), "-U", "repmgr", "-d", "repmgr"];
         let clone = ["standby", "clone", "--fast-checkpoint"];
@@ -171,7 +172,7 @@ impl System for Repmgr {
         self.hosts.serve(i, "postgres", self.command(i, &words));
     }
 
-    /// It does not bring a lost primary back. A new copy does, whatever became of the old one.
+    /// repmgr does not rejoin a failed primary. Cloning it again works whatever state it is in.
     async fn bring_back(&self, i: usize) {
         let (new, _) = primary(self).await.expect("a primary");
         self.hosts.kill(i);
@@ -187,7 +188,7 @@ impl System for Repmgr {
         ask(&conn, "SELECT count(*) FROM repmgr.nodes WHERE active").await.as_deref() == Some("3")
     }
 
-    /// The command is given on the standby that takes over.
+    /// The command runs on the standby to be promoted.
     async fn switch_over(&self, primary: usize) {
         let next = (primary + 1) % SERVERS;
         run(self.repmgr(next, &["standby", "switchover", "--siblings-follow"])).await;

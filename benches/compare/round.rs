@@ -1,4 +1,4 @@
-//! One system, and what happens to it.
+//! One round of the comparison: injects each fault into one system and measures the outcome.
 
 use std::time::{Duration, Instant};
 
@@ -11,21 +11,21 @@ use quorate_harness::{Conn, SOON};
 use crate::inside::Inside;
 use crate::system::{PATIENCE, SERVERS, System, primary, settled};
 
-/// What happens to the host of the primary, in the order in which it does.
+/// Faults injected on the primary's host, in injection order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Fault {
-    /// The system's own command moves the primary.
+    /// Switchover with the system's own command.
     Switchover,
     /// SIGKILL to the postmaster.
     Postgres,
-    /// Every process of the host ends at once.
+    /// All processes of the host are killed at once.
     Host,
-    /// The link of the host goes down.
+    /// The host's network link goes down.
     Link,
 }
 
 impl Fault {
-    /// What it is called on the command line.
+    /// Returns the name used on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Fault::Switchover => "switchover",
@@ -35,7 +35,7 @@ impl Fault {
         }
     }
 
-    /// What it is called in tables.
+    /// Returns the title used in tables.
     pub fn title(self) -> &'static str {
         match self {
             Fault::Switchover => "switchover",
@@ -46,20 +46,20 @@ impl Fault {
     }
 }
 
-/// How long rows flow undisturbed before a fault.
+/// Duration of undisturbed writes before a fault.
 const BEFORE: Duration = Duration::from_secs(2);
-/// How long it is watched, once rows flow again, what an old primary still does.
+/// Time for which the old primary is observed after writes resume.
 const AFTER: Duration = Duration::from_secs(4);
 
-/// What is told of a round while it goes on.
+/// Progress event of a round.
 pub enum News {
-    /// This happens now.
+    /// The fault is about to be injected.
     Begins(Fault),
-    /// This came of it; names and versions are for the caller to fill in.
+    /// Outcome of the fault. The caller fills in the subject and versions.
     Ended(Outcome),
 }
 
-/// Lets the faults happen to a system, one after the other.
+/// Injects the faults into a system, one after another.
 pub async fn round(system: &impl System, faults: &[Fault], seed: u64, tell_news: impl Fn(News)) {
     let (_, conn) = settled(system).await;
     conn.must(PREPARE).await;
@@ -92,7 +92,7 @@ async fn measure(
 
     let begun = Instant::now();
     strike(system, fault, old).await;
-    // A command returns when it is done; everything else is noticed at once.
+    // The switchover command returns when it is done. The other faults take effect immediately.
     let since = if fault == Fault::Switchover { Instant::now() } else { begun + probe::EVERY * 10 };
     probe.flows(since, PATIENCE).await;
     rest(AFTER).await;
@@ -132,7 +132,7 @@ async fn strike(system: &impl System, fault: Fault, i: usize) {
     }
 }
 
-/// Undoes it, so that the next can happen.
+/// Reverts a fault, so that the next one can be injected.
 async fn repair(system: &impl System, fault: Fault, i: usize) {
     match fault {
         Fault::Switchover => return,
@@ -143,7 +143,7 @@ async fn repair(system: &impl System, fault: Fault, i: usize) {
         }
         Fault::Link => system.hosts().plug(i, true),
     }
-    // Where the primary stayed, nobody has anything to do.
+    // If the primary did not change, nothing needs to rejoin.
     if primary(system).await.is_some_and(|(new, _)| new != i) {
         system.bring_back(i).await;
     }

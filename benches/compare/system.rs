@@ -1,4 +1,4 @@
-//! What is compared, and what every system has to be able to do for it.
+//! The interface that each compared high-availability system implements.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,49 +9,48 @@ use tokio_postgres::Config;
 
 use crate::hosts::{Hosts, PORT};
 
-/// How many hosts have a PostgreSQL.
+/// Number of hosts that run PostgreSQL.
 pub const SERVERS: usize = 3;
-/// Longest wait for a system to come to rest, or back.
+/// Maximum time for a system to stabilize or recover.
 pub const PATIENCE: Duration = Duration::from_secs(240);
-/// Longest wait for an answer of a server that may be gone.
+/// Timeout for a response from a server that may be down.
 const ANSWER: Duration = Duration::from_secs(1);
 
-/// Where one PostgreSQL is.
+/// Endpoints and data directory of one PostgreSQL server.
 pub struct Server {
-    /// For clients on other hosts.
+    /// TCP endpoint, for clients on other hosts.
     pub address: Endpoint,
-    /// For clients on its own host: the directory of its socket.
+    /// Unix socket directory, for clients on the same host.
     pub socket: Endpoint,
-    /// Its data.
     pub data_dir: PathBuf,
 }
 
-/// Three PostgreSQL that something watches over.
+/// Three PostgreSQL servers managed by a high-availability system.
 pub trait System {
-    /// Their hosts.
     fn hosts(&self) -> &Hosts;
 
-    /// The PostgreSQL of host `i`.
+    /// Returns the PostgreSQL server of host `i`.
     fn server(&self, i: usize) -> Server {
         let address = Endpoint { host: Hosts::address(i), port: PORT };
         let hosts = self.hosts();
         Server { address, socket: hosts.socket(i), data_dir: hosts.place(i).join("data") }
     }
 
-    /// Starts what starts with host `i`.
+    /// Starts the services that host `i` runs at boot.
     fn serve(&self, i: usize);
 
-    /// Does what a person has to do, by the manual, after host `i` lost the primary's role in a failover.
+    /// Performs the manual steps that the system documents for rejoining host `i` after a failover.
     async fn bring_back(&self, _i: usize) {}
 
-    /// Whether it is prepared for the loss of this primary. Its standbys stream.
+    /// Checks whether the system is ready to lose `primary`. Called only while the standbys are
+    /// streaming.
     async fn is_prepared(&self, primary: usize) -> bool;
 
-    /// Moves the primary from host `primary` to another by the system's own command.
+    /// Switches over from host `primary` with the system's own command.
     async fn switch_over(&self, primary: usize);
 }
 
-/// The superuser in a database, through a socket.
+/// Connects to a database as the superuser, over a Unix socket.
 pub async fn superuser(socket: &Endpoint, database: &str) -> Option<Conn> {
     let mut config = Config::new();
     config.host_path(&socket.host).port(socket.port).user("postgres").dbname(database);
@@ -59,17 +58,18 @@ pub async fn superuser(socket: &Endpoint, database: &str) -> Option<Conn> {
     timeout(ANSWER, Conn::open(&config)).await.ok()?.ok()
 }
 
-/// What one query answers within a second: the first column of the first row.
+/// Returns the first column of a query's first row, or `None` on an error or after one second.
 pub async fn ask(conn: &Conn, sql: &str) -> Option<String> {
     let rows = timeout(ANSWER, conn.rows(sql)).await.ok()?.ok()?;
     rows.into_iter().next()?.into_iter().next()
 }
 
-/// The timeline of a server that takes writes.
+/// Query for the timeline ID of a primary. It returns no row on a standby.
 const TIMELINE: &str = "SELECT ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int \
                         WHERE NOT pg_is_in_recovery()";
 
-/// The host whose PostgreSQL takes writes, with a connection to it. Of two it is the one that was promoted last.
+/// Returns the index of the primary's host and a connection to it. Of two primaries, it picks the
+/// one promoted last.
 pub async fn primary(system: &impl System) -> Option<(usize, Conn)> {
     let mut newest: Option<(Option<u32>, usize, Conn)> = None;
     for i in 0..SERVERS {
@@ -82,7 +82,7 @@ pub async fn primary(system: &impl System) -> Option<(usize, Conn)> {
     newest.map(|(_, i, conn)| (i, conn))
 }
 
-/// Waits until all standbys stream from one primary, and the system is prepared to lose it.
+/// Waits until all standbys stream from one primary and the system is ready for a failover.
 pub async fn settled(system: &impl System) -> (usize, Conn) {
     let streaming = "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming' \
                      AND application_name !~ 'basebackup'";

@@ -1,15 +1,17 @@
-//! What the way through the proxy costs, beside PgBouncer, HAProxy and pgpool-II where they are installed.
+//! Benchmark of the proxy's overhead, compared with PgBouncer, HAProxy and pgpool-II if they are
+//! installed.
 //!
-//! All lead to the same PostgreSQL on this machine, by SCRAM and in clear text. `pgbench`, the way and the server
-//! share the processors, so two figures count: transactions a second, and the processor time that the way itself
-//! takes for a thousand of them. The ways are measured in turns, and the median of the rounds is shown with
-//! its spread. `auto_port` reads at a standby, so `ro_port` stands beside it.
+//! All targets connect to the same local PostgreSQL, with SCRAM and without TLS. `pgbench`, the
+//! proxy and the server share the CPUs, so two figures matter: transactions per second, and the
+//! proxy's own CPU time per 1,000 transactions. The targets are measured in turn, and the median of
+//! the rounds is shown with its range. `auto_port` reads from a standby, so `ro_port` is included
+//! for comparison.
 //!
-//! `cargo bench -p quorate-proxy -- --seconds 5 --rounds 5 --way pool_port --case prepared`; without `--way` and
-//! `--case` all are measured. `--slice` sets `time_slice_ms`. With `--idle 10000` (after `ulimit -n 20000`) it measures instead how much memory so many
-//! clients need that are connected and do nothing.
+//! Run `cargo bench -p quorate-proxy -- --seconds 5 --rounds 5 --way pool_port --case prepared`.
+//! Without `--way` and `--case`, everything is measured. `--slice` sets `time_slice_ms`. `--idle
+//! 10000` (after `ulimit -n 20000`) instead measures the memory used by that many idle clients.
 
-// Real processes take real time.
+// The benchmark runs real processes in real time.
 #![allow(clippy::disallowed_methods)]
 
 use std::net::{SocketAddr, TcpStream};
@@ -25,11 +27,11 @@ use quorate_proxy::{
 use quorate_servers::proxied_postgres::{PASSWORD, Postgres, USER};
 use tokio::sync::watch;
 
-/// One way to PostgreSQL.
+/// A benchmark target: a proxy port or a direct connection to PostgreSQL.
 struct Way {
     name: &'static str,
     port: u16,
-    /// The process that it goes through; 0 for none.
+    /// PID of the proxy process, or 0 for a direct connection.
     pid: u32,
 }
 
@@ -37,7 +39,8 @@ fn free() -> SocketAddr {
     ([127, 0, 0, 1], quorate_servers::proxied_postgres::free_port()).into()
 }
 
-/// Processor time that a process has taken, with its `children` that run, in clock ticks of 10 ms.
+/// Returns the CPU time of a process in clock ticks of 10 ms, including its running children if
+/// `children` is set.
 fn ticks(pid: u32, children: bool) -> u64 {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let after = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
@@ -60,7 +63,8 @@ fn children_of(pid: u32) -> Vec<u32> {
 }
 
 impl Way {
-    /// What comes of some work, and the processor time of the way meanwhile, in milliseconds.
+    /// Runs `work` and returns its result with the CPU time that the proxy used meanwhile, in
+    /// milliseconds.
     fn measure<T>(&self, work: impl FnOnce(u16) -> T) -> (T, f64) {
         let ticks = || ticks(self.pid, self.name == PGPOOL);
         let (before, done) = (ticks(), work(self.port));
@@ -68,12 +72,12 @@ impl Way {
     }
 }
 
-/// A peer. It ends with this value.
+/// A child process that is terminated on drop.
 struct Peer(Child);
 
 impl Drop for Peer {
     fn drop(&mut self) {
-        // So that it takes its children along.
+        // SIGTERM lets the process stop its own children.
         let _ = Command::new("sh").args(["-c", &format!("kill -TERM {}", self.0.id())]).status();
         let _ = self.0.wait();
     }
@@ -137,7 +141,7 @@ fn pgbouncer(dir: &Path, to: u16, mode: &str, name: &'static str) -> Option<(Pee
 
 const PGPOOL: &str = "pgpool-II";
 
-/// With one server, and a process for each client.
+/// Starts pgpool-II with one backend server and one process per client.
 fn pgpool(dir: &Path, to: u16) -> Option<(Peer, Way)> {
     let (program, port, pcp) = (program("pgpool")?, free().port(), free().port());
     let (file, at) = (dir.join("pgpool.conf"), dir.display());
@@ -170,7 +174,7 @@ fn pgbench(port: u16, arguments: &[&str]) -> String {
     text
 }
 
-/// Reads a gigabyte that PostgreSQL makes up, in one answer; how long that takes.
+/// Reads 1 GiB of generated data in one `COPY` and returns the elapsed seconds.
 fn copy(port: u16) -> f64 {
     let port = port.to_string();
     let sql = "COPY (SELECT repeat('x', 1023) FROM generate_series(1, 1048576)) TO STDOUT";
@@ -210,7 +214,7 @@ fn transact(port: u16, arguments: &[&str]) -> [f64; 4] {
     [tps, count, quantile(times(), 0.5) / 1000.0, quantile(times(), 0.99) / 1000.0]
 }
 
-/// Measures the ways in turns, and shows the medians, with the spread of the first figure.
+/// Measures the targets in turn and prints the medians, with the range of the first figure.
 fn compare(title: &str, heads: &[&str], ways: &[&Way], measure: impl Fn(&Way) -> Vec<f64>) {
     if option("--case").is_some_and(|only| !title.contains(&only)) {
         return;
@@ -233,7 +237,7 @@ fn compare(title: &str, heads: &[&str], ways: &[&Way], measure: impl Fn(&Way) ->
     }
 }
 
-/// What follows `name` on the command line.
+/// Returns the value of command-line option `name`.
 fn option(name: &str) -> Option<String> {
     std::env::args().skip_while(|argument| argument != name).nth(1)
 }
@@ -242,7 +246,7 @@ fn number(name: &str, default: u32) -> u32 {
     option(name).and_then(|n| n.parse().ok()).unwrap_or(default)
 }
 
-/// Memory of this process beside its files, in bytes.
+/// Returns this process's anonymous resident memory in bytes.
 fn memory() -> f64 {
     let status = std::fs::read_to_string("/proc/self/status").expect("/proc");
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).expect("a figure");
@@ -250,7 +254,7 @@ fn memory() -> f64 {
     kilobytes * 1024.0
 }
 
-/// Connects so many clients, says so, and keeps them until its input ends.
+/// Connects `clients` clients, reports that on stdout, and keeps them connected until stdin closes.
 fn hold(clients: u32, port: u16) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.expect("a runtime").block_on(async {
@@ -269,9 +273,9 @@ fn hold(clients: u32, port: u16) {
     });
 }
 
-/// What each of so many idle clients costs the proxy.
+/// Prints the proxy's memory use per idle client.
 fn idle(clients: u32, port: u16) {
-    // What the first ones need is there once.
+    // The first clients cause one-time allocations, which are excluded.
     let hold = |clients: u32| {
         let program = std::env::current_exe().expect("this program");
         let mut command = Command::new(program);
@@ -296,7 +300,8 @@ fn main() {
     }
     let seconds = number("--seconds", 3);
     let server = Postgres::primary();
-    // Before the standby is copied: what a replay leaves to the first reader would count against it.
+    // Load the data before cloning the standby. Otherwise the work that WAL replay leaves to the
+    // first reader would count against the standby.
     pgbench(server.port, &["-i", "-s", "10", "-q"]);
     let standby = server.standby();
     let dir = tempfile::Builder::new().prefix("quo-").tempdir_in("/tmp").expect("a directory");

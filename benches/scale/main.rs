@@ -1,13 +1,13 @@
-//! What many clusters cost the control plane: three real controllers, and members without a PostgreSQL.
+//! Scalability benchmark of the control plane: three real controllers and many simulated members.
 //!
-//! The controllers are processes of their own. All members live in this one: each node speaks to the controllers as
-//! a real one does. For each size it measures how long all clusters take to come to life, what the controllers take
-//! while nothing happens, how long renewals take, how soon a lost primary is replaced, whether a healthy one ever
-//! is, and what a person waits for.
+//! The controllers are separate processes. All members run in this process without PostgreSQL, and
+//! each node talks to the controllers as a real one does. For each cluster count, the benchmark
+//! measures bootstrap time, idle resource use of the controllers, lease renewal latency, failover
+//! time, false failovers and `hactl` latency.
 //!
 //! `cargo bench --bench scale -- 10 100 1000 --seconds 30`
 
-// It measures real time, and talks over real sockets.
+// The benchmark uses the real clock and real sockets.
 #![allow(clippy::disallowed_methods)]
 
 mod member;
@@ -30,25 +30,25 @@ use plane::Plane;
 /// Measures the control plane with many clusters.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// How many clusters; one run for each number.
+    /// Numbers of clusters; one run for each.
     #[arg(default_values_t = [10, 100, 1000])]
     clusters: Vec<usize>,
-    /// How long to measure while nothing happens, in seconds.
+    /// Duration of the idle measurement, in seconds.
     #[arg(long, default_value_t = 20)]
     seconds: u64,
-    /// How many members share a node, each of another cluster.
+    /// Number of members per node, each from a different cluster.
     #[arg(long, default_value_t = 1)]
     together: usize,
-    /// Within how many seconds the nodes start.
+    /// Period over which the nodes start, in seconds.
     #[arg(long, default_value_t = 0)]
     ramp: u64,
-    /// How many primaries are lost, all at once.
+    /// Number of primaries that fail at once.
     #[arg(long, default_value_t = 10)]
     lost: usize,
-    /// How long all clusters may take to come to life, in seconds.
+    /// Timeout for all clusters to get a primary, in seconds.
     #[arg(long, default_value_t = 120)]
     patience: u64,
-    /// Given by cargo.
+    /// Passed by cargo.
     #[arg(long, hide = true)]
     bench: bool,
 }
@@ -57,7 +57,7 @@ fn main() {
     let arguments = Arguments::parse();
     let mut runs = Vec::new();
     for clusters in &arguments.clusters {
-        // Everything of a run ends with its runtime.
+        // Dropping the runtime stops all tasks of the run.
         runs.push(runtime().block_on(run(*clusters, &arguments)));
     }
     show(&runs);
@@ -132,8 +132,8 @@ fn figures(series: &Series) -> Value {
     })
 }
 
-/// Ends so many primaries at once. Returns how long it took until their epochs were closed, and until the next ones
-/// were open for writes, in milliseconds.
+/// Kills `count` primaries at once. Returns the milliseconds until their epochs were closed and
+/// until the next epochs accepted writes.
 async fn lose(world: &Arc<World>, count: usize) -> (Series, Series) {
     let lost: Vec<_> =
         world.clusters.iter().step_by((world.clusters.len() / count).max(1)).collect();

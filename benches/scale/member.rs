@@ -1,4 +1,4 @@
-//! A member without a PostgreSQL: it is at once what the agreed state asks for, and says so.
+//! Simulated member without PostgreSQL, which reaches its desired state instantly and reports it.
 
 use quorate_agent_rpc::wire::Claim;
 use quorate_domain::desired::{Desired, FollowDuty, PrimaryDuty, desired};
@@ -11,44 +11,41 @@ use quorate_domain::observation::{
 use quorate_domain::{ClusterState, fixture};
 use quorate_types::{ClusterName, Epoch, GuardId, Lsn, MemberName, SystemId};
 
-/// The members of each cluster.
+/// Member names within each cluster.
 pub const NAMES: [&str; 3] = ["a", "b", "c"];
-/// What is written in each epoch, in bytes.
+/// Bytes of WAL written in each epoch.
 const WRITTEN: u64 = 100;
 
-/// Cluster number `n`.
 pub fn cluster_name(n: usize) -> ClusterName {
     ClusterName::new(format!("c{n:05}")).expect("a name")
 }
 
-/// Member number `m` of each cluster.
 pub fn member_name(m: usize) -> MemberName {
     MemberName::new(NAMES[m]).expect("a name")
 }
 
-/// One member.
 #[derive(Debug)]
 pub struct Member {
     pub cluster: ClusterName,
     pub name: MemberName,
-    /// Number of the cluster, number of the member, and how often its processes have ended.
+    /// Cluster index, member index and the number of times that its processes have exited.
     id: (usize, usize, u8),
     wanted: Desired,
     has_data: bool,
     promised: Epoch,
     ended: Epoch,
     held: Epoch,
-    /// Where its log ends.
+    /// End of the member's WAL.
     end: (Epoch, Lsn),
     lineage: Lineage,
     emptied: Vec<GuardId>,
-    /// The epoch that it has accepted, and whether its lease was acknowledged.
+    /// Accepted epoch, and whether its lease was acknowledged.
     leads: Option<(Epoch, bool)>,
     reports: u64,
 }
 
 impl Member {
-    /// Member `m` of cluster `n`, on an empty disk.
+    /// Creates member `m` of cluster `n`, without data.
     pub fn new(n: usize, m: usize) -> Self {
         Self {
             cluster: cluster_name(n),
@@ -73,7 +70,7 @@ impl Member {
         GuardId::from_bytes(number.to_be_bytes())
     }
 
-    /// Does what `state` asks of it.
+    /// Moves to the state that `state` requires of this member.
     pub fn obey(&mut self, state: &ClusterState) {
         self.wanted = desired(state, &self.name);
         let own = self.guard();
@@ -106,14 +103,15 @@ impl Member {
         }
     }
 
-    /// What it asks to be renewed.
+    /// Returns the lease that the member wants renewed.
     pub fn claim(&self) -> Option<Claim> {
         let (epoch, _) = self.leads?;
         let (cluster, member) = (self.cluster.clone(), self.name.clone());
         Some(Claim { cluster, member, guard: self.guard(), epoch })
     }
 
-    /// Its lease is acknowledged; `true` where it is the first of its epoch, by which it is promoted.
+    /// Records an acknowledged lease. Returns `true` for the first of the epoch, which promotes the
+    /// member.
     pub fn leased(&mut self, of: Epoch) -> bool {
         match &mut self.leads {
             Some((epoch, leased)) if *epoch == of && !*leased => {
@@ -126,7 +124,8 @@ impl Member {
         }
     }
 
-    /// What it says of itself. `others` are those that stream where it leads.
+    /// Returns the member's status report. `others` are its streaming standbys if it is the
+    /// primary.
     pub fn report(&mut self, others: impl Iterator<Item = MemberName>) -> Report {
         self.reports += 1;
         let condition = match &self.wanted {
@@ -203,7 +202,7 @@ impl Member {
     }
 }
 
-/// Where the log of this lineage ends.
+/// Returns the end of the WAL of `lineage`.
 fn end_of(lineage: &Lineage) -> (Epoch, Lsn) {
     lineage.last().map_or_else(Default::default, |last| (last.epoch, Lsn(last.start.0 + WRITTEN)))
 }

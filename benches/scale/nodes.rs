@@ -1,5 +1,5 @@
-//! Nodes whose members have no PostgreSQL. They ask the controllers what real agents ask, in the same calls
-//! and as often, each over connections of its own.
+//! Simulated nodes whose members have no PostgreSQL. Each has its own connections and sends the
+//! controllers the same RPCs as a real agent, at the same rate.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,7 +20,7 @@ use tokio::time::sleep;
 
 use crate::member::{Member, NAMES, cluster_name, member_name};
 
-/// The times of `src/agent`, and of a configuration that says nothing of them.
+/// Intervals and timeouts of the real agent, with the default configuration.
 const POLL_WAIT: Duration = Duration::from_millis(500);
 const POLL_GRACE: Duration = Duration::from_millis(400);
 const RENEW_EVERY: Duration = Duration::from_millis(500);
@@ -37,20 +37,19 @@ fn lock<T>(what: &Mutex<T>) -> MutexGuard<'_, T> {
     what.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What happened to one cluster, as its members were told.
+/// Epoch history of one cluster, as its members learned it.
 #[derive(Debug, Default)]
 pub struct Told {
-    /// The highest epoch that was granted.
+    /// Highest granted epoch.
     pub epoch: u64,
-    /// The last epoch that was closed, and when that was known.
+    /// Last closed epoch, and when the members learned of it.
     pub closed: Option<(u64, Instant)>,
-    /// The epoch that was open for writes last, who had it, and since when that was known.
+    /// Last epoch that accepted writes, its primary, and when the members learned of it.
     pub active: Option<(u64, MemberName, Instant)>,
 }
 
-/// One cluster.
 pub struct Cluster {
-    /// Whose processes run.
+    /// Whether each member's processes are running.
     alive: [AtomicBool; NAMES.len()],
     told: Mutex<Told>,
 }
@@ -60,12 +59,11 @@ impl Cluster {
         Self { alive: NAMES.map(|_| AtomicBool::new(true)), told: Mutex::default() }
     }
 
-    /// What its members were told.
     pub fn told(&self) -> MutexGuard<'_, Told> {
         lock(&self.told)
     }
 
-    /// Ends all processes of a member, or starts them again.
+    /// Simulates killing or restarting all processes of a member.
     pub fn set_alive(&self, member: &MemberName, alive: bool) {
         let m = NAMES.iter().position(|name| *name == member.as_str()).expect("a member");
         self.alive[m].store(alive, Ordering::Relaxed);
@@ -82,7 +80,7 @@ impl Cluster {
         let Some(tenure) = state.tenure.as_ref().filter(|t| t.epoch.0 == told.epoch) else {
             return;
         };
-        // The next grant may be known as soon as the end of the epoch before.
+        // The next grant may arrive together with the close of the previous epoch.
         let over = told.epoch - u64::from(tenure.closed.is_none());
         if told.closed.is_none_or(|(epoch, _)| epoch < over) {
             told.closed = Some((over, now));
@@ -98,18 +96,19 @@ impl Cluster {
     }
 }
 
-/// All clusters with their nodes.
+/// All simulated clusters, and their lease renewal statistics.
 pub struct World {
     pub clusters: Vec<Cluster>,
-    /// How long renewals took that were acknowledged, in milliseconds.
+    /// Latencies of acknowledged renewals, in milliseconds.
     renewals: Mutex<Series>,
-    /// How many were not.
+    /// Number of renewals that were not acknowledged.
     lost: Mutex<usize>,
-    /// How often a real primary would have been fenced, since the next acknowledgement came too late.
+    /// Number of times that a real primary would have been fenced because an acknowledgment came
+    /// too late.
     pub expired: AtomicUsize,
 }
 
-/// One member of a node: the numbers of its cluster and of itself, and what it is.
+/// A member on a node, with its cluster index `n` and member index `m`.
 struct Place {
     n: usize,
     m: usize,
@@ -127,8 +126,8 @@ struct Node {
 }
 
 impl World {
-    /// So many clusters, whose nodes have so many members each, of different clusters. They begin one after the other
-    /// within `ramp`, and end with the runtime.
+    /// Starts `clusters` clusters on nodes with `together` members each, all from different
+    /// clusters. The nodes start one after another within `ramp`, and stop with the runtime.
     pub fn start(
         clusters: usize,
         together: usize,
@@ -177,7 +176,7 @@ impl World {
         world
     }
 
-    /// How many clusters have a primary that is open for writes.
+    /// Returns the number of clusters whose primary accepts writes.
     pub fn active(&self) -> usize {
         let is_active = |cluster: &&Cluster| {
             let told = cluster.told();
@@ -186,12 +185,12 @@ impl World {
         self.clusters.iter().filter(is_active).count()
     }
 
-    /// The epochs of all clusters together.
+    /// Returns the sum of all clusters' epochs.
     pub fn epochs(&self) -> u64 {
         self.clusters.iter().map(|cluster| cluster.told().epoch).sum()
     }
 
-    /// How long renewals took since this was asked last, and how many were not acknowledged.
+    /// Returns the renewal latencies and the number of unacknowledged renewals since the last call.
     pub fn take_renewals(&self) -> (Series, usize) {
         (std::mem::take(&mut *lock(&self.renewals)), std::mem::take(&mut *lock(&self.lost)))
     }
@@ -202,7 +201,7 @@ impl Node {
         self.world.clusters[place.n].lives(place.m)
     }
 
-    /// Registers the member, and says what it is: at once where that is news, and from time to time.
+    /// Registers the member, then reports its status periodically and immediately after a change.
     async fn report(self: Arc<Self>, place: usize) {
         let place = &self.places[place];
         let (cluster, name) = (cluster_name(place.n), member_name(place.m));
@@ -245,7 +244,7 @@ impl Node {
         }
     }
 
-    /// Follows what is agreed on, and does what that asks for.
+    /// Polls the committed cluster state and applies it to the members.
     async fn poll(self: Arc<Self>) {
         let (mut known_index, mut known_access) = (0, 0);
         loop {
@@ -281,7 +280,7 @@ impl Node {
         }
     }
 
-    /// Renews the leases of all its members in one call.
+    /// Renews the leases of all members of the node in one call.
     async fn renew(self: Arc<Self>) {
         let mut held = Vec::new();
         let (mut due, mut renewed) = (Instant::now(), None::<Instant>);

@@ -1,4 +1,4 @@
-//! The control plane that is measured: three controllers without members, each a process of its own.
+//! The control plane under measurement: three controller processes without members.
 
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -8,10 +8,10 @@ use quorate_harness::{Cluster, Node, Options, SOON, hactl_bin, put, until};
 use quorate_net::Identity;
 use serde_json::Value;
 
-/// Three controllers.
+/// Three controller processes.
 pub struct Plane(Cluster);
 
-/// The processor time of each controller, which of them leads, and its memory.
+/// CPU time and memory of each controller at one moment, and the leader's index.
 pub struct Sample {
     at: Instant,
     leader: usize,
@@ -19,7 +19,7 @@ pub struct Sample {
     rss_mb: Vec<f64>,
 }
 
-/// What they took in between.
+/// CPU and memory use of the controllers between two samples.
 pub struct Idle {
     pub leader_percent: f64,
     pub follower_percent: f64,
@@ -51,7 +51,7 @@ impl Sample {
     }
 }
 
-/// The configuration of controller `i`.
+/// Returns the configuration file of controller `i`.
 fn text(i: usize, nodes: &[Node]) -> String {
     let own = &nodes[i];
     let controller = |node: &Node| {
@@ -69,7 +69,7 @@ fn text(i: usize, nodes: &[Node]) -> String {
 }
 
 impl Plane {
-    /// Starts them, and waits until one leads.
+    /// Starts the controllers and waits for a leader.
     pub async fn start() -> Plane {
         let options = Options { prepared: false, ..Options::default() };
         let cluster = Cluster::prepare("scale", &options);
@@ -84,12 +84,12 @@ impl Plane {
         plane
     }
 
-    /// Where they are asked.
+    /// Returns the controllers' API addresses.
     pub fn addresses(&self) -> Vec<String> {
         self.0.nodes.iter().map(Node::api).collect()
     }
 
-    /// What a node shows to them.
+    /// Returns the identity with which a node authenticates to the controllers.
     pub fn identity(&self) -> Identity {
         self.0.nodes[0].identity()
     }
@@ -107,7 +107,7 @@ impl Plane {
         let begun = Instant::now();
         let output = tokio::task::spawn_blocking(move || command.output().expect("hactl"));
         let output = output.await.expect("no panic");
-        // What it finds wrong is said by its exit code as well.
+        // The exit code also reflects problems in the cluster, so judge success by the output.
         let told = !output.stdout.is_empty();
         if !told {
             tell(&format!("hactl {arguments:?}: {}", String::from_utf8_lossy(&output.stderr)));
@@ -115,13 +115,14 @@ impl Plane {
         (since_ms(begun), output.stdout, told)
     }
 
-    /// How long `hactl` takes with these arguments, in milliseconds, and how many bytes it says.
+    /// Runs `hactl` and returns its duration in milliseconds and its output size in bytes.
     pub async fn hactl(&self, arguments: &[&str]) -> (f64, usize) {
         let (took, text, _) = self.answer(&self.addresses().join(","), arguments).await;
         (took, text.len())
     }
 
-    /// The same for a snapshot of the agreed state, with the bytes of its file.
+    /// Saves a snapshot of the control state. Returns the duration in milliseconds and the file
+    /// size in bytes.
     pub async fn save_snapshot(&self) -> (f64, u64) {
         let file = self.0.dir().join(format!("snapshot-{}", std::process::id()));
         let (took, _) = self.hactl(&["snapshot", "save", file.to_str().expect("UTF-8")]).await;
@@ -129,12 +130,12 @@ impl Plane {
     }
 
     async fn status(&self, endpoints: &str) -> Option<Value> {
-        // Of the nodes alone: a status of all clusters would be measured with it.
+        // List only the nodes, because a status of all clusters would distort the measurement.
         let (_, text, _) = self.answer(endpoints, &["node", "list", "-o", "json"]).await;
         serde_json::from_slice(&text).ok()
     }
 
-    /// The number of the controller that leads, from 0.
+    /// Returns the zero-based index of the leader.
     async fn leader(&self) -> usize {
         let endpoints = self.addresses().join(",");
         until("a controller leads", SOON, || async {
@@ -146,7 +147,7 @@ impl Plane {
         .await
     }
 
-    /// What each has taken until now.
+    /// Samples each controller's cumulative CPU time and current memory.
     pub async fn sample(&self) -> Sample {
         let leader = self.leader().await;
         let dirs: Vec<_> =
@@ -165,7 +166,7 @@ impl Plane {
         }
     }
 
-    /// Kills the leader, and starts it again after this time.
+    /// Kills the leader and restarts it after `time`.
     pub async fn without_leader(&self, time: Duration) {
         let node = &self.0.nodes[self.leader().await];
         node.kill_daemon().await;
@@ -174,7 +175,7 @@ impl Plane {
         rest(time / 4).await;
     }
 
-    /// How long a follower takes from its start until it has all that is agreed on, in milliseconds.
+    /// Restarts a follower and returns the milliseconds until it has caught up with the Raft log.
     pub async fn restart_follower(&self) -> f64 {
         let leader = self.leader().await;
         let node = &self.0.nodes[(leader + 1) % self.0.nodes.len()];

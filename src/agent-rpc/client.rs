@@ -1,4 +1,4 @@
-//! The agents' client: finds the leader, and follows it when it changes.
+//! The agent's RPC client, which finds the leader and follows leader changes.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -23,46 +23,36 @@ use crate::wire::{
 /// Maximum extension of a timeout for slow replies.
 const EXTENSION_MAX: Duration = Duration::from_secs(5);
 
-/// Why a call had no success.
+/// Failure of an RPC to a controller.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum Failure {
-    /// No answer.
+    /// No reply arrived.
     #[error("controller {address}: {error}")]
-    Transport {
-        /// Who was asked.
-        address: String,
-        /// Why none came.
-        error: TransportError,
-    },
-    /// An answer that is none.
+    Transport { address: String, error: TransportError },
+    /// The controller replied with an error.
     #[error("controller {address}: {error}")]
-    Session {
-        /// Who was asked.
-        address: String,
-        /// What it said.
-        error: SessionError,
-    },
+    Session { address: String, error: SessionError },
 }
 
-/// Clones share what they learn of the leader.
+/// RPC client for the controllers. Clones share what they learn about the leader.
 pub struct Client<T> {
     transport: Arc<T>,
     controllers: Arc<Mutex<Addresses>>,
     told: Arc<watch::Sender<Vec<Controller>>>,
-    // Who is asked next: an index into `controllers`, or an address that a controller named.
+    // The controller to call next: an index into `controllers`, or an address from a redirect.
     next: Arc<Mutex<Next>>,
 }
 
 #[derive(Debug)]
 struct Addresses {
-    // Those that it was given, which it never forgets: the log may know addresses of before.
+    // Configured addresses. Never dropped, because those in the Raft log may be outdated.
     given: Vec<String>,
-    // All, in the order in which they are asked.
+    // All addresses, in the order in which they are tried.
     all: Vec<String>,
-    // Of which state the leader told last.
+    // Generation and index of the last controller list from the leader.
     told_at: (Generation, u64),
     crowd: Crowd,
-    // Calls that have failed in a row.
+    // Number of consecutive failed calls.
     failures: usize,
     // Controllers that did not answer. If one of them leads, a follower forwards calls to it.
     unreachable: BTreeSet<String>,
@@ -88,7 +78,7 @@ impl<T> Clone for Client<T> {
 }
 
 impl<T: Transport> Client<T> {
-    /// A client of the controllers at these addresses, of which there is at least one.
+    /// Creates a client for these controller addresses. There must be at least one.
     pub fn new(transport: Arc<T>, controllers: Vec<String>) -> Self {
         let address = controllers.first().cloned().unwrap_or_default();
         Self {
@@ -107,17 +97,19 @@ impl<T: Transport> Client<T> {
         }
     }
 
-    /// How many controllers there are: how many attempts meet each of them once.
+    /// Returns the number of known controllers, which is the number of attempts needed to try each
+    /// once.
     pub fn controllers(&self) -> usize {
         self.addresses().all.len()
     }
 
-    /// Among how many it speaks, as the leader said last.
+    /// Returns the pacing for the cluster count that the leader last reported.
     pub fn crowd(&self) -> Crowd {
         self.addresses().crowd
     }
 
-    /// The same for the pause after a failure. Until each controller was tried it is alone: the leader may just be another.
+    /// Returns the pacing for the backoff after a failure. No slowdown applies until every
+    /// controller has been tried, because the leader may simply have changed.
     pub fn crowd_in_vain(&self) -> Crowd {
         let known = self.addresses();
         if known.failures > known.all.len() { known.crowd } else { Crowd::default() }
@@ -127,10 +119,9 @@ impl<T: Transport> Client<T> {
         self.controllers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes in what a leader says of the controllers, as of this generation and index; what is
-    /// older than what was taken in before is left. Those that it was given and that are no
-    /// controllers any more by that are asked last: what the log knows may be older than the files
-    /// of the controllers. Nobody is asked otherwise than before where the leader says nothing.
+    /// Updates the controller list from the leader's state at this generation and index. Ignores an
+    /// empty list, and one older than the last. Configured addresses missing from the list are kept
+    /// and tried last, because the Raft log may be older than the controllers' configuration files.
     pub fn learn(&self, told: Vec<Controller>, at: (Generation, u64)) {
         if told.is_empty() {
             return;
@@ -156,7 +147,7 @@ impl<T: Transport> Client<T> {
         self.told.send_replace(told);
     }
 
-    /// Follows what the leader says of the controllers; empty before it has said something.
+    /// Subscribes to the controller list reported by the leader. Empty until the first report.
     pub fn told(&self) -> watch::Receiver<Vec<Controller>> {
         self.told.subscribe()
     }
@@ -165,7 +156,7 @@ impl<T: Transport> Client<T> {
         self.next.lock().unwrap_or_else(PoisonError::into_inner).address.clone()
     }
 
-    /// Asks another controller next, unless somebody else has moved on from `failed` already.
+    /// Switches to another controller, unless a concurrent call has already moved on from `failed`.
     fn turn_from(&self, failed: &str, hint: Option<&str>) {
         let mut next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
         if next.address != failed || without(Mutant::AsksOneController) {
@@ -183,8 +174,8 @@ impl<T: Transport> Client<T> {
         }
     }
 
-    /// One attempt. A failure turns the client to the next controller, so that a caller who tries
-    /// again meets another one.
+    /// Makes one attempt. A failure switches to the next controller, so that a retry reaches a
+    /// different one.
     async fn attempt<Q: Serialize, R: DeserializeOwned>(
         &self,
         method: Method,
@@ -286,7 +277,6 @@ impl<T: Transport> Client<T> {
         }
     }
 
-    /// Registers a member.
     pub async fn register(
         &self,
         request: &RegisterRequest,
@@ -295,7 +285,7 @@ impl<T: Transport> Client<T> {
         self.attempt(Method::Register, request, deadline).await
     }
 
-    /// Reports what a member is.
+    /// Reports a member's status.
     pub async fn report(
         &self,
         request: &ReportRequest,
@@ -304,7 +294,7 @@ impl<T: Transport> Client<T> {
         self.attempt(Method::Report, request, deadline).await
     }
 
-    /// Asks for the agreed state.
+    /// Long-polls for the committed state.
     pub async fn poll(
         &self,
         request: &PollRequest,
@@ -315,7 +305,7 @@ impl<T: Transport> Client<T> {
         Ok(reply)
     }
 
-    /// Tells what PostgreSQL knows of its settings.
+    /// Sends PostgreSQL's settings catalog.
     pub async fn catalogue(
         &self,
         request: &CatalogueRequest,
@@ -324,7 +314,7 @@ impl<T: Transport> Client<T> {
         self.attempt(Method::Catalogue, request, deadline).await
     }
 
-    /// Asks which proxies a primary is to wait for.
+    /// Queries which proxies a primary must wait for before a switchover.
     pub async fn drain(
         &self,
         request: &DrainRequest,
@@ -333,8 +323,8 @@ impl<T: Transport> Client<T> {
         self.attempt(Method::Drain, request, deadline).await
     }
 
-    /// Asks another agent, not a controller, to take no part in a grant. Whatever comes of it, the
-    /// client's way to the controllers stays as it is.
+    /// Asks another agent to promise not to take part in a grant. Does not affect which controller
+    /// is called next.
     pub async fn ask(
         &self,
         address: &str,
@@ -345,12 +335,11 @@ impl<T: Transport> Client<T> {
         decode(&self.transport.call(address, Method::Promise, body, deadline).await?)
     }
 
-    /// Knocks at the machine of another agent.
+    /// Probes the host of another agent with a TCP connection.
     pub async fn knock(&self, address: &str, deadline: Duration) -> Knock {
         self.transport.knock(address, deadline).await
     }
 
-    /// Renews leases.
     pub async fn renew(
         &self,
         request: &RenewRequest,
@@ -360,7 +349,7 @@ impl<T: Transport> Client<T> {
     }
 }
 
-/// A transport by which nobody is reached.
+/// A transport on which every call times out.
 #[cfg(any(test, feature = "fixture"))]
 pub struct Nobody;
 
@@ -399,13 +388,13 @@ mod tests {
         let given = ["new1", "new2", "new3"].map(str::to_owned).to_vec();
         let client = Client::new(Arc::new(Nobody), given);
         let all = || client.addresses().all.join(" ");
-        // The log knows the addresses from before the controllers were renumbered, but the leader's.
+        // The Raft log still has the old addresses of all controllers except the leader.
         client.learn(told(&["new1", "old2", "old3"]), (Generation(1), 10));
         assert_eq!(all(), "new1 old2 old3 new2 new3");
-        // One that was told of and is gone is asked no longer.
+        // A reported controller that was removed is no longer tried.
         client.learn(told(&["new1", "new2"]), (Generation(1), 11));
         assert_eq!(all(), "new1 new2 new3");
-        // What an older state says does not count, nor does a generation of before.
+        // Lists from an older index or generation are ignored.
         client.learn(told(&["old1"]), (Generation(1), 9));
         client.learn(told(&["old1"]), (Generation(0), 99));
         assert_eq!(all(), "new1 new2 new3");

@@ -1,34 +1,35 @@
-//! How often an agent speaks where it is one of many.
+//! Scales an agent's RPC intervals with the number of clusters.
 //!
-//! News travels at once, and leases are renewed as often as ever. What only repeats itself gives way: a report without
-//! news, a poll that ends without any, and the next attempt while nobody leads. Three thousand agents that ask forty times
-//! a second would keep the controllers from electing anybody.
+//! Changes are still sent immediately, and leases are renewed at the usual rate. Only repetition
+//! slows down: unchanged reports, empty polls, and retries while there is no leader. Three thousand
+//! agents retrying forty times per second would keep the controllers from electing a leader.
 
 use std::time::Duration;
 
 use quorate_domain::plan::FRESH;
 
-/// How many clusters the control plane has; 0 where that is not known.
+/// RPC pacing, given by the number of clusters in the control plane (0 if unknown).
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Crowd(pub u32);
 
 impl Crowd {
-    /// A millisecond for each cluster. One report may be lost before a member counts as silent.
+    /// One millisecond per cluster, capped so that one report can be lost before a member counts as
+    /// unreachable.
     fn beat(self) -> Duration {
         Duration::from_millis(self.0.into()).min(FRESH / 2)
     }
 
-    /// The time until a report or a poll is sent again that would follow after `usual`.
+    /// Returns the interval for repeating a report or poll, at least `usual`.
     pub fn again(self, usual: Duration) -> Duration {
         usual.max(self.beat())
     }
 
-    /// How long a poll waits for news.
+    /// Returns how long a poll waits for changes.
     pub fn poll_wait(self, usual: Duration) -> Duration {
         usual.max(2 * self.beat())
     }
 
-    /// The pause after a renewal has failed: several attempts still fit into a lease.
+    /// Returns the backoff after a failed renewal. Several attempts still fit into a lease.
     pub fn renew_again(self, usual: Duration) -> Duration {
         usual.max(self.beat() / 8)
     }

@@ -1,13 +1,12 @@
-//! The session between agents and the leader of the control plane.
+//! RPC between agents and the control plane leader.
 //!
-//! Owns its messages, the transport that carries them, and the agents' client that follows the
-//! leader. May import the domain, the generated code and `net`. The leader's side is the controller's.
+//! Contains the messages, the transport, and the agent's client, which follows the leader. The
+//! server side is in `controller`.
 //!
-//! Unary calls: an agent registers its members, reports what it sees, polls for the agreed
-//! state (a long poll: the answer leaves as soon as there is news), and renews its leases;
-//! asked for it, it tells what its PostgreSQL knows of settings. Unary calls alone make a lost
-//! leader, a slow one and a simulated one look the same. One more is between agents: a primary that
-//! no controller answers asks its peers to take no part in a grant.
+//! An agent registers its members, reports their status, long-polls for the committed state, renews
+//! its leases and, on request, sends PostgreSQL's settings catalog. All calls are unary, so that a
+//! lost, a slow and a simulated leader look the same. One call is between agents: a primary that
+//! cannot reach any controller asks its peers to promise not to take part in a grant.
 
 pub mod client;
 pub mod crowd;

@@ -1,4 +1,4 @@
-//! Messages of the session, and the transport that carries them.
+//! Messages and transport trait of the agent RPCs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -20,10 +20,10 @@ use quorate_types::{ClusterName, Epoch, GuardId, MemberName, NodeName, SystemId}
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// Longest message that is sent or read, in bytes.
+/// Maximum size of a sent or received message, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// Which call.
+/// The agent RPCs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Method {
     /// [`RegisterRequest`], answered by [`RegisterReply`].
@@ -38,13 +38,14 @@ pub enum Method {
     Catalogue,
     /// [`DrainRequest`], answered by [`DrainReply`].
     Drain,
-    /// A [`Question`] of an agent to another agent, answered by a [`PromiseReply`].
+    /// A [`Question`] from one agent to another, answered by a [`PromiseReply`].
     Promise,
 }
 
-/// Carries one request to a node and its answer back. The simulator has its own.
+/// Sends a request to a node and returns its reply. The simulator has its own implementation.
 pub trait Transport: Send + Sync + 'static {
-    /// Sends `body` to the node at `address`. Ends within `deadline`; never dials before it.
+    /// Sends `body` to the node at `address`. Completes within `deadline`, which includes
+    /// connecting.
     fn call(
         &self,
         address: &str,
@@ -53,241 +54,211 @@ pub trait Transport: Send + Sync + 'static {
         deadline: Duration,
     ) -> impl Future<Output = Result<Vec<u8>, TransportError>> + Send;
 
-    /// Whether the kernel of the machine at `address` takes a connection, whatever its processes do. Ends
-    /// within `deadline`. Where that cannot be found out the answer is that it does: unknown is not
-    /// absent.
+    /// Probes whether the kernel at `address` accepts a connection, regardless of the state of its
+    /// processes. Completes within `deadline`. An inconclusive probe counts as answered, because it
+    /// does not prove that the host is down.
     fn knock(&self, address: &str, deadline: Duration) -> impl Future<Output = Knock> + Send;
 
-    /// A renewal may soon go to any of these: whatever that takes beforehand is done now. It does not wait.
+    /// Warms up connections to controllers that may soon receive a renewal. Does not block.
     fn prepare(&self, _controllers: &[String]) {}
 }
 
-/// Why no answer came.
+/// Why no reply arrived.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TransportError {
-    /// It did not come in time: the request may or may not have been carried out.
+    /// The request may or may not have been executed.
     #[error("no answer in time")]
     TimedOut,
-    /// The node cannot be reached, or broke the connection.
+    /// The node is unreachable or closed the connection.
     #[error("unreachable: {0}")]
     Unreachable(String),
-    /// The node refused the caller.
     #[error("refused: {0}")]
     Refused(String),
-    /// The message cannot be read.
     #[error("malformed message: {0}")]
     Malformed(String),
 }
 
-/// The answer of a node that is not, or not surely, the leader; or of one that refuses.
+/// Error reply from a node that is not a confirmed leader, or that rejects the request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum SessionError {
-    /// Another node leads.
     #[error("not the leader")]
     NotLeader {
-        /// The leader's address, where it is known.
+        /// The leader's address, if known.
         leader: Option<String>,
     },
-    /// The leader could not confirm that it leads, or could not commit in time.
+    /// The leader could not confirm its leadership or commit in time.
     #[error("the control plane cannot answer now: {why}")]
-    Unavailable {
-        /// Why.
-        why: String,
-    },
-    /// The controller and the caller are of different generations of the control plane.
+    Unavailable { why: String },
+    /// The controller and the caller belong to different generations of the control plane.
     #[error(
         "rule generation.current: generation {own} of the control plane counts here, and the call is \
          of generation {got}"
     )]
     Generation {
-        /// The highest that the controller knows of.
+        /// Highest generation known to the controller.
         own: Generation,
-        /// The caller's.
+        /// The caller's generation.
         got: Generation,
     },
-    /// A rule refused it.
+    /// A rule rejected the request.
     #[error("{0}")]
     Rejected(Rejection),
-    /// The message cannot be read.
     #[error("malformed request: {why}")]
-    Malformed {
-        /// Why.
-        why: String,
-    },
+    Malformed { why: String },
 }
 
-/// Registers a member, and its cluster where that is new.
+/// Registers a member, and its cluster if that is new.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RegisterRequest {
-    /// Which cluster.
     pub cluster: ClusterName,
-    /// What the operator asked for, as this node's configuration has it. Used only where the
-    /// cluster is new.
+    /// The cluster configuration from this node's file. Used only if the cluster is new.
     pub spec: ClusterSpec,
-    /// Who.
     pub member: MemberName,
-    /// Where.
     pub node: NodeName,
-    /// `host:port` of its PostgreSQL.
+    /// `host:port` of the member's PostgreSQL.
     pub address: String,
-    /// `host:port` of its agent, where other agents reach it.
+    /// `host:port` at which other agents reach the member's agent.
     #[serde(default)]
     pub agent_address: Option<String>,
     /// Breaks ties between candidates.
     pub priority: i32,
-    /// What the operator says of it.
+    /// Tags set by the operator.
     pub tags: Tags,
-    /// The system identifier of the data that it holds.
+    /// System identifier of the member's data directory.
     pub system_id: Option<SystemId>,
-    /// Whether that data waits to be adopted where the cluster has none.
+    /// Whether that data is to be adopted if the cluster has none.
     #[serde(default)]
     pub adopt: bool,
-    /// The highest generation of the control plane that the agent obeys. A controller of a lower one
-    /// ends for good.
+    /// Highest control plane generation that the agent obeys. A controller of a lower generation
+    /// stops permanently.
     #[serde(default)]
     pub generation: Generation,
 }
 
-/// The member is registered.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RegisterReply {
-    /// Where the agreed specification differs from this node's configuration, key by key.
+    /// Options in which the committed cluster configuration differs from this node's file.
     pub differences: Vec<String>,
 }
 
-/// Says what a member is.
+/// Reports a member's status.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ReportRequest {
-    /// Which cluster.
     pub cluster: ClusterName,
-    /// Who.
     pub member: MemberName,
-    /// From which node: a name that is bound to another is refused.
+    /// The sending node. The report is rejected if the member is bound to another node.
     pub node: NodeName,
-    /// What.
     pub report: Report,
-    /// The highest generation of the control plane that the agent obeys. A controller of a lower one
-    /// ends for good.
+    /// Highest control plane generation that the agent obeys. A controller of a lower generation
+    /// stops permanently.
     #[serde(default)]
     pub generation: Generation,
 }
 
-/// The report is taken in.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ReportReply {
-    /// Whether the leader lacks what this member's PostgreSQL knows of its settings.
+    /// Whether the leader needs this member's settings catalog.
     #[serde(default)]
     pub wants_catalogue: bool,
 }
 
-/// Says what a member's PostgreSQL knows of its settings. It stays in the leader's memory.
+/// Sends the settings catalog of a member's PostgreSQL. The leader keeps it in memory only.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct CatalogueRequest {
-    /// Which cluster.
     pub cluster: ClusterName,
-    /// Who.
     pub member: MemberName,
-    /// From which node.
     pub node: NodeName,
-    /// What.
     pub catalogue: Catalogue,
 }
 
-/// The catalogue is taken in.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct CatalogueReply {}
 
-/// A primary that is to hand over asks whether clients of proxies still need it.
+/// Sent by a primary before a switchover, to check whether proxy clients are still using it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct DrainRequest {
-    /// Of which cluster.
     pub cluster: ClusterName,
-    /// In which epoch.
     pub epoch: Epoch,
-    /// For how long it has waited by now, in milliseconds.
+    /// Time that the primary has already waited, in milliseconds.
     pub waited_ms: u64,
-    /// How long the answer may wait for them, in milliseconds.
+    /// Maximum time that the reply may wait for the proxies, in milliseconds.
     pub wait_ms: u64,
 }
 
-/// Whom it is to wait for.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct DrainReply {
-    /// The proxies, by name; none where it can stop.
+    /// Names of the proxies to wait for. Empty if the primary can stop.
     pub proxies: Vec<String>,
 }
 
-/// Asks for the agreed state of clusters.
+/// Long-polls for the committed state of clusters.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PollRequest {
-    /// Which.
     pub clusters: Vec<ClusterName>,
-    /// The index of the state that the agent has; 0 for none. The answer waits for a later one.
+    /// Index of the state that the agent has; 0 for none. The reply waits for a later one.
     pub known_index: u64,
     /// The revision of the access rules that the agent has.
     #[serde(default)]
     pub known_access: u64,
-    /// How long the answer may wait for news, in milliseconds.
+    /// Maximum time that the reply may wait for a change, in milliseconds.
     pub wait_ms: u64,
-    /// The highest generation of the control plane that the agent obeys. A controller of a lower one
-    /// ends for good.
+    /// Highest control plane generation that the agent obeys. A controller of a lower generation
+    /// stops permanently.
     #[serde(default)]
     pub generation: Generation,
 }
 
 impl PollRequest {
-    /// Whether the agent has other rules of access than these. What it has counts only with a state of
-    /// this generation: then equal revisions are equal rules.
+    /// Checks whether the agent needs these access rules. Equal revisions imply equal rules only if
+    /// the agent has a state of this generation.
     pub fn lacks(&self, access: &Access) -> bool {
         self.known_index == 0 || self.known_access != access.revision
     }
 }
 
-/// The agreed state.
+/// The committed state.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PollReply {
-    /// The log index up to which it is applied: an answer with a lower one than another is older.
+    /// Raft log index up to which the state is applied. Orders the replies.
     pub index: u64,
-    /// The clusters asked for that exist, their histories left out. Empty where the index is the
-    /// one that the agent has: there is no news.
+    /// The requested clusters that exist, without their histories. Empty if the agent already has
+    /// this index.
     pub clusters: BTreeMap<ClusterName, ClusterState>,
-    /// The clusters asked for that were removed; empty where there is no news.
+    /// The requested clusters that were removed. Empty if nothing changed.
     #[serde(default)]
     pub removed: BTreeSet<ClusterName>,
-    /// What the leader knows of the members of each.
+    /// The leader's view of each cluster's members.
     pub presence: BTreeMap<ClusterName, BTreeMap<MemberName, Presence>>,
-    /// Of which generation of the control plane the state is. A higher one is newer, whatever its
+    /// Control plane generation of the state. A higher generation is newer, regardless of the
     /// index.
     #[serde(default)]
     pub generation: Generation,
-    /// The controllers that vote, as of that index. Empty from a version that does not tell.
+    /// The voting controllers as of `index`. Empty from older versions.
     #[serde(default)]
     pub controllers: Vec<Controller>,
-    /// The features that all controllers and agents know.
+    /// Feature level that all controllers and agents support.
     #[serde(default)]
     pub level: Level,
-    /// System identifiers of clusters that were removed and had the name of one asked for; empty where
-    /// there is no news.
+    /// System identifiers of removed clusters that had the name of a requested one. Empty if
+    /// nothing changed.
     #[serde(default)]
     pub former: BTreeMap<ClusterName, BTreeSet<SystemId>>,
-    /// Who may do what, the log left out; `None` where the agent has that.
+    /// Access rules, without the audit log. `None` if the agent already has them.
     #[serde(default)]
     pub access: Option<Access>,
-    /// How many clusters there are in all.
+    /// Total number of clusters, for pacing.
     #[serde(default)]
     pub crowd: u32,
 }
 
-/// Renews leases: all of a node in one call.
+/// Renews all leases of a node in one call.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RenewRequest {
-    /// From which node.
     pub node: NodeName,
-    /// What it claims.
     pub claims: Vec<Claim>,
-    /// The highest generation of the control plane that the agent obeys. A controller of a lower one
-    /// ends for good.
+    /// Highest control plane generation that the agent obeys. A controller of a lower generation
+    /// stops permanently.
     #[serde(default)]
     pub generation: Generation,
 }
@@ -295,58 +266,50 @@ pub struct RenewRequest {
 /// A claim to a lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
-    /// Which cluster.
     pub cluster: ClusterName,
-    /// Who.
     pub member: MemberName,
-    /// In which life of its guard.
+    /// The incarnation of the member's guard.
     pub guard: GuardId,
-    /// In which epoch.
     pub epoch: Epoch,
 }
 
-/// The answers, in the order of the claims.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RenewReply {
-    /// One for each claim.
+    /// One result per claim, in the same order.
     pub renewals: Vec<Renewal>,
-    /// Of which generation the leader is.
+    /// The leader's generation.
     #[serde(default)]
     pub generation: Generation,
 }
 
-/// The answer to one claim.
+/// The result of one lease claim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Renewal {
-    /// The lease runs to the time-to-live after the renewal was sent.
+    /// The lease is valid for its TTL, counted from when the renewal was sent.
     Acknowledged,
-    /// It is not the claimant's.
-    Refused {
-        /// Why.
-        why: String,
-    },
+    /// The claimant does not hold the lease.
+    Refused { why: String },
 }
 
-/// A peer's answer to a primary that no controller answers.
+/// A peer's reply to a primary that cannot reach any controller.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PromiseReply {
-    /// It takes no part in a grant for as long as it was asked to, from the question's arrival on.
+    /// The peer takes no part in a grant for the requested time, counted from the request's
+    /// arrival.
     Promised,
-    /// It may do so at any time.
+    /// The peer may take part in a grant at any time.
     Denied(Denial),
 }
 
-/// The agent's answers to others, at once: nothing in it waits.
+/// Answers promise requests from other agents. Must not block.
 pub type Promises = Arc<dyn Fn(&Question) -> PromiseReply + Send + Sync>;
 
-/// Writes a message.
 pub fn encode<T: Serialize>(message: &T) -> Result<Vec<u8>, TransportError> {
     serde_json::to_vec(message).map_err(|e| TransportError::Malformed(e.to_string()))
 }
 
-/// Reads a message.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TransportError> {
     if bytes.len() > MESSAGE_BYTES_MAX {
         return Err(TransportError::Malformed(format!("{} bytes are too many", bytes.len())));
@@ -360,14 +323,14 @@ mod tests {
 
     #[test]
     fn rules_of_access_are_told_where_they_are_others() {
-        // A version that does not say what it has was told everything with each change.
+        // An older agent does not send its revision, and receives all rules with each change.
         let old = br#"{"clusters":[],"known_index":7,"wait_ms":500}"#;
         let old: PollRequest = decode(old).unwrap();
         let access = |revision| Access { revision, ..Access::default() };
         assert!(old.lacks(&access(2)) && !old.lacks(&access(0)));
         let new = PollRequest { known_access: 2, ..old };
         assert!(!new.lacks(&access(2)) && new.lacks(&access(3)));
-        // It knows nothing, or what it knows is of another generation.
+        // The agent has no state, or one of another generation.
         assert!(PollRequest { known_index: 0, ..new }.lacks(&access(2)));
     }
 }

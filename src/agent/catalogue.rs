@@ -1,5 +1,7 @@
-//! Sends the catalogue of settings to a leader that lacks it, beside everything else: neither the
-//! worker nor the reporter waits for a database or a leader that does not answer.
+//! Sends PostgreSQL's settings catalog to a leader that lacks it.
+//!
+//! Runs as a separate task, so that neither the worker nor the reporter waits for an unresponsive
+//! database or leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,9 +15,9 @@ use tracing::debug;
 use crate::driver::Database;
 use crate::shared::Shared;
 
-/// How long reading it may take, and sending it.
+/// Timeout for reading the catalog, and for sending it.
 const ATTEMPT: Duration = Duration::from_secs(10);
-/// Pause after each attempt. The leader asks again with the answer to a report.
+/// Delay after each attempt. The leader asks again in its reply to a report.
 const PAUSE: Duration = Duration::from_secs(2);
 
 pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(

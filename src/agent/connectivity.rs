@@ -1,6 +1,6 @@
 //! Tests the network path to the primary while a standby does not stream.
 //!
-//! The leader decides what follows: see `domain::connectivity`.
+//! The agent only reports the result. The leader decides what follows.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,7 +58,7 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
     }
 }
 
-/// The address of the primary, if this member should stream from it and does not.
+/// Returns the primary's address if this member should be streaming from it but is not.
 fn awaited_primary<D: Database, C: Clock>(
     shared: &Shared<D, C>,
     state: &ClusterState,

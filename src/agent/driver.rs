@@ -1,8 +1,8 @@
-//! What an agent needs of a database: the boundary between deciding and doing.
+//! The `Database` trait: the boundary between the agent's decisions and their execution.
 //!
-//! Production implements it with the guard and PostgreSQL, the simulator with a model. Every
-//! method ends within a bound of its own, or when its future is dropped; none decides who may be
-//! primary.
+//! Production implements it with the guard and PostgreSQL, and the simulator with a model. Every
+//! method ends within its own timeout or when its future is dropped. None decides which member may
+//! be primary.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -33,232 +33,219 @@ use serde::{Deserialize, Serialize};
 
 use crate::hooks::{Hooks, NoHooks};
 
-/// Why the database did not do it.
+/// Error of a database operation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// PostgreSQL is starting, recovering, or not yet consistent: ask again.
+    /// PostgreSQL is starting, recovering, or not yet consistent. Retry later.
     #[error("PostgreSQL is not ready: {0}")]
     NotReady(String),
-    /// It did not end in time: whether it was done is not known.
+    /// The operation timed out, and its outcome is unknown.
     #[error("{what} did not end within {seconds} s")]
     TimedOut {
-        /// What.
+        /// Description of the operation.
         what: String,
-        /// The bound.
+        /// The timeout.
         seconds: u64,
     },
-    /// The running primary is not known to run with this synchronous configuration: that has to be
-    /// confirmed first.
+    /// The primary is not known to run with this synchronous configuration, which must be confirmed
+    /// first.
     #[error("the synchronous configuration has to be confirmed first: {0}")]
     Unconfirmed(String),
-    /// The running standby has turned to a timeline that is not agreed, or of which it has no record. It
-    /// neither follows another nor leads until it is started anew.
+    /// The standby has switched to a timeline that was not granted, or of which it has no WAL
+    /// record. It can neither follow another primary nor be promoted until it restarts.
     #[error("it has turned to {0}, and has to be started anew")]
     Astray(String),
-    /// PostgreSQL, or a tool of it, refused.
+    /// PostgreSQL or one of its tools reported an error.
     #[error("{0}")]
     Failed(String),
     /// `pg_basebackup` failed. The member's old data directory is untouched.
     #[error("{0}")]
     CopyFailed(String),
-    /// The machine does not allow it: a directory, a port, a user, a namespace.
+    /// A problem with the host, such as a directory, port, user or namespace.
     #[error("{0}")]
     Machine(String),
 }
 
 /// How to start PostgreSQL. It never starts as a primary.
-// One is made for each start, and none is kept.
+// The size does not matter: one value is created per start, and none is stored.
 #[allow(clippy::large_enum_variant)]
 #[derive(Debug, Clone, PartialEq)]
 pub enum StartMode {
-    /// As a standby that takes no WAL from anywhere.
+    /// As a standby that receives no WAL from any source.
     Sealed {
-        /// The epoch promised.
+        /// The promised epoch.
         promise: Epoch,
     },
     /// As a standby of a primary.
     Following(FollowDuty),
 }
 
-/// What runs, remembered beside the guard, so that a restarted agent knows what it takes over.
+/// Run state, stored next to the guard so that a restarted agent knows what it reattaches to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunState {
-    /// In which life of the guard.
+    /// The guard instance that this state belongs to.
     pub guard: GuardId,
-    /// As what.
     pub role: RunRole,
-    /// Whether it was seen to answer: from then on silence means that it hangs.
+    /// Whether the server has responded. From then on, no response means that it hangs.
     #[serde(default)]
     pub ready: bool,
 }
 
-/// What PostgreSQL was last made to be.
+/// Role that PostgreSQL was last configured for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RunRole {
     /// A sealed standby.
     Sealed {
-        /// The epoch promised.
+        /// The promised epoch.
         promise: Epoch,
     },
-    /// A standby that follows.
+    /// A standby that follows a primary.
     Following {
-        /// The epoch.
         epoch: Epoch,
         /// The primary's `host:port`.
         address: String,
     },
-    /// A primary, or one on its way to be.
+    /// A primary, or a standby that is being promoted.
     Primary {
-        /// The epoch.
         epoch: Epoch,
-        /// Whether its promotion was recorded as done.
+        /// The lineage, once the promotion is recorded as complete.
         promoted: Option<Lineage>,
         /// Whether it was opened for writes.
         writes_open: bool,
     },
 }
 
-/// The process tree, as the guard tells.
+/// State of the process tree, as reported by the guard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Tree {
-    /// There is none.
+    /// No process tree exists.
     None,
     /// The postmaster runs.
     Running,
-    /// The postmaster has ended, or the guard has: something of it may be left.
+    /// The postmaster or the guard has exited, but other processes may remain.
     Ending {
-        /// How it ended, for a person.
+        /// Description of the exit, for display.
         how: String,
     },
 }
 
-/// How it is known that nothing of a process tree is left.
+/// Strength of the evidence that all processes of a tree have exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Emptiness {
-    /// The kernel has said so: good for a report that an epoch is over.
+    /// Confirmed by the kernel. Sufficient for reporting that an epoch is over.
     Proven,
-    /// Everything speaks for it, and nothing can prove it: the fence was only best-effort, or the
-    /// tree lived in a PID namespace that is gone. Good for starting again here, and for nothing
-    /// else.
+    /// Very likely but unprovable: fencing was best-effort, or the tree ran in a PID namespace that
+    /// is gone. Sufficient only for restarting on this host.
     Assumed,
 }
 
 /// A process tree that outlived its agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Attached {
-    /// In which life of the guard.
+    /// The guard instance that runs the tree.
     pub guard: GuardId,
-    /// How it would be killed.
+    /// Mechanism that would kill the tree.
     pub fencing: Fencing,
-    /// When the kernel kills it, where a lease was armed.
+    /// Time at which the kernel kills the tree, if a lease was armed.
     pub kill_at: Option<BootTime>,
-    /// What it was last made to be; `None` where that was not remembered.
+    /// The saved run state, if any.
     pub run: Option<RunState>,
 }
 
 /// A started process tree.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Started {
-    /// In which life of the guard.
+    /// The guard instance that runs the tree.
     pub guard: GuardId,
-    /// How it would be killed.
+    /// Mechanism that would kill the tree.
     pub fencing: Fencing,
 }
 
-/// Where a sealed standby's log ends.
+/// End of a sealed standby's WAL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Position {
-    /// The epoch of its last record.
+    /// Epoch of the last WAL record.
     pub wal_epoch: Epoch,
-    /// Its end.
+    /// End LSN of the WAL.
     pub lsn: Lsn,
-    /// Where each epoch begins.
+    /// Start LSN of each epoch.
     pub lineage: Lineage,
     /// The evidence, if complete records that cannot be replayed follow `lsn`.
     pub unreadable: Option<String>,
 }
 
-/// What PostgreSQL says of itself.
+/// Role and replication status that PostgreSQL reports.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Seen {
-    /// It runs, and takes no connections yet.
+    /// Running, but not accepting connections yet.
     Starting,
-    /// A standby.
     Standby {
-        /// End of the WAL replayed.
+        /// Replay LSN.
         replay: Lsn,
-        /// End of the WAL flushed, as far as known.
+        /// Flush LSN, as far as known.
         flushed: Lsn,
-        /// The timeline that it streams, while it does.
+        /// Timeline being streamed, if streaming.
         streaming: Option<Timeline>,
-        /// Why it cannot be served by what it follows, where WAL that it needs is gone there.
+        /// Explanation, if the upstream no longer has WAL that this standby needs.
         lacks_wal: Option<String>,
-        /// How far what it follows was when it last said so, while it streams.
+        /// The upstream's last reported end of WAL, while streaming.
         primary_end: Option<Lsn>,
     },
-    /// A primary.
     Primary {
-        /// End of the WAL flushed.
+        /// Flush LSN.
         flushed: Lsn,
-        /// Its standbys, each found by the slot that it holds.
+        /// Connected standbys, each identified by the slot that it holds.
         standbys: BTreeMap<MemberName, StandbyProgress>,
-        /// How its settings differ from those that were confirmed, if they do.
+        /// Difference between the current and the confirmed settings, if any.
         drift: Option<String>,
     },
 }
 
-/// How a rewind ended.
+/// Outcome of a rewind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Rewound {
     /// The data directory is on the primary's lineage.
     Done,
-    /// Nothing was changed: it can be tried again.
-    Untouched {
-        /// Why.
-        why: String,
-    },
-    /// The directory needs a copy instead.
-    Impossible {
-        /// Why.
-        why: String,
-    },
+    /// Nothing was changed, so the rewind can be retried.
+    Untouched { why: String },
+    /// The member must be re-cloned instead.
+    Impossible { why: String },
 }
 
-/// What a stopped data directory says of itself.
+/// Facts from the control file of a stopped data directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Examined {
-    /// Whether it needs nothing more of the server that it was copied from: it has replayed past
-    /// the end of its backup.
+    /// Whether it has replayed past the end of its base backup, and so needs nothing more from its
+    /// source.
     pub self_contained: bool,
-    /// The epoch by whose number it ran as a primary, where it was one when it ended.
+    /// Epoch of its timeline, if it was a primary when it stopped.
     pub led: Option<Epoch>,
 }
 
-/// Whether something is still asked for, by the newest state that the agent has heard of.
+/// Checks whether an action is still requested, according to the agent's latest state.
 pub type Asked = Arc<dyn Fn() -> bool + Send + Sync>;
 
-/// How far a copy has come, in bytes: done, and total where it is known.
+/// Receives a clone's progress in bytes: done, and the total if known.
 pub type Progress = Arc<dyn Fn(u64, u64) + Send + Sync>;
 
 type Result<T> = std::result::Result<T, Error>;
 
-/// Another member, as far as its slot needs to know.
+/// Status of another member, as needed to maintain its slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Other {
-    /// Who.
     pub member: MemberName,
-    /// Where it last said to be.
+    /// Last reported LSN.
     pub position: Option<Lsn>,
-    /// Whether the leader has heard of it since its election.
+    /// Whether it has reported to the leader since the leader's election.
     pub heard: bool,
-    /// For how long the leader has not heard of it; since its election where it never did.
+    /// Time since its last report to the leader, or since the election if there was none.
     pub silent: Duration,
     /// Libraries of `shared_preload_libraries` that its PostgreSQL is known to run with.
     pub preloaded: Vec<String>,
 }
 
-/// What a member is to look after.
+/// Input of a maintenance round.
 #[derive(Debug, Clone, PartialEq)]
 pub struct UpkeepDuty {
     /// Slots to drop if they exist: those of removed members, and the one named after this member.
@@ -267,46 +254,45 @@ pub struct UpkeepDuty {
     pub others: Vec<Other>,
     /// The synchronous configuration that the primary runs with; `None` on a standby.
     pub sync: Option<SyncConfig>,
-    /// What the operator asks for.
+    /// The cluster configuration.
     pub spec: ClusterSpec,
-    /// The revision of that.
+    /// Revision of the cluster configuration.
     pub revision: u64,
     /// Whether the member is the primary that is open for writes.
     pub active: bool,
-    /// Whether the file systems are as good as full: then nothing is kept for members that are
-    /// away.
+    /// Whether the file systems are nearly full. If so, no WAL is retained for unreachable members.
     pub out_of_space: bool,
 }
 
-/// What an ordered stop waits for.
+/// Work that a clean shutdown is waiting for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unready {
-    /// What, for a person.
+    /// Description, for display.
     pub what: String,
-    /// Whether it was seen to get on.
+    /// Whether progress was observed.
     pub moves: bool,
 }
 
-/// What was found and done.
+/// Findings and actions of a maintenance round.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Upkeep {
-    /// What could not be done, for a person.
+    /// Failures, for display.
     pub problems: Vec<String>,
-    /// All alarms of [`UPKEEP_ALARMS`] that hold.
+    /// All active alarms among [`UPKEEP_ALARMS`].
     pub alarms: Vec<Alarm>,
-    /// What was done.
+    /// Actions taken.
     pub notices: Vec<(NoticeCode, String)>,
-    /// What PostgreSQL runs with of the specification.
+    /// Status of the cluster's settings on this server.
     pub settings: SettingsReport,
-    /// Slots of clients that it has.
+    /// Replication slots that belong to clients.
     pub slots: Vec<ClientSlot>,
     /// On a primary: the first few unlogged tables.
     pub unlogged_tables: Vec<String>,
-    /// Why a standby has to be started anew, if so.
+    /// Reason that a standby must restart, if any.
     pub restart: Option<String>,
 }
 
-/// The kinds of alarms that [`Database::maintain`] finds.
+/// Alarm codes that [`Database::maintain`] raises.
 pub const UPKEEP_ALARMS: &[AlarmCode] = &[
     AlarmCode::Wraparound,
     AlarmCode::CopyFailing,
@@ -323,22 +309,22 @@ pub const UPKEEP_ALARMS: &[AlarmCode] = &[
     AlarmCode::ObjectsMissing,
 ];
 
-/// What a look at a member's file systems found.
+/// Result of scanning a member's file systems.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Survey {
-    /// Room.
+    /// Free and total disk space.
     pub disks: Disks,
-    /// The data directory.
+    /// Path of the data directory.
     pub data_path: String,
-    /// Its `pg_wal`, for which `disks.wal` stands where that is on another file system.
+    /// Path of `pg_wal`. `disks.wal` describes it if it is on another file system.
     pub wal_path: String,
-    /// Data directories kept aside, oldest first. A size that is not known yet is 0.
+    /// Set-aside data directories, oldest first. A size that is not known yet is 0.
     pub aside: Vec<Aside>,
-    /// What would start a server on the data directory beside us: what turns each off.
+    /// Steps that disable anything that would start a competing server on the data directory.
     pub starters: Vec<String>,
-    /// Why it is not known whether there is more than `starters`, if so.
+    /// Reason that `starters` may be incomplete, if any.
     pub starters_unclear: Option<String>,
-    /// How it is where PostgreSQL starts, and does not get on with that for long.
+    /// Description of a stalled start, if any.
     pub stuck_start: Option<String>,
 }
 
@@ -355,79 +341,79 @@ pub struct Installation {
     pub databases: Vec<String>,
 }
 
-/// Whether a copy of the primary would fit.
+/// Disk space needed and available for a clone of the primary.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CopySpace {
-    /// Bytes that the copy takes, with what has to stay free after it.
+    /// Size of the clone, plus the space that must stay free.
     pub needed_bytes: u64,
-    /// Bytes that are free for it.
+    /// Available bytes.
     pub free_bytes: u64,
-    /// Where it would be made.
+    /// Location of the clone.
     pub path: String,
-    /// Replaced data directories that were removed to make room, as the bounds for them allow.
+    /// Replaced data directories that were removed to free space, within their retention limits.
     pub removed: Vec<String>,
 }
 
 /// A member's database: its directory, its process tree, and the connection to it.
 pub trait Database: Send + Sync + 'static {
-    /// The durable record; `None` where there is none.
+    /// Loads the durable member record, if there is one.
     fn load_record(&self) -> impl Future<Output = Result<Option<MemberRecord>>> + Send;
 
     /// Writes the record, and returns once it is on disk.
     fn save_record(&self, record: &MemberRecord) -> impl Future<Output = Result<()>> + Send;
 
-    /// Writes what runs, beside the guard. Need not be synced: it is only of use while the
-    /// machine is up.
+    /// Writes the run state next to the guard. It need not be synced, because it is useless after a
+    /// reboot.
     fn save_run(&self, run: &RunState) -> impl Future<Output = Result<()>> + Send;
 
-    /// Looks at the data directory.
+    /// Inspects the data directory.
     fn inspect(&self) -> impl Future<Output = Result<Data>> + Send;
 
-    /// Where the data directory lies, or would lie, and whether anything is there. Where nothing
-    /// tells, there is: then what [`Database::inspect`] says is all that is known.
+    /// Returns the actual or future location of the data directory, and whether it has any content.
+    /// The default assumes that it has, which leaves [`Database::inspect`] as the only evidence.
     fn place(&self) -> impl Future<Output = Result<(Place, bool)>> + Send {
         async { Ok((Place::default(), true)) }
     }
 
-    /// What of the data that is there lies elsewhere.
+    /// Lists the parts of the data that are stored outside the data directory.
     fn parts(&self) -> impl Future<Output = Result<Vec<Part>>> + Send {
         async { Ok(Vec::new()) }
     }
 
-    /// Where the durable record is, for a person; empty where that is no file.
+    /// Returns the path of the member record for display, or an empty string if it is not a file.
     fn record_path(&self) -> String {
         String::new()
     }
 
-    /// Takes over a process tree that outlived its agent. Where only remains of one are left, they
-    /// are killed and gone before it returns how that is known.
+    /// Reattaches to a process tree that outlived its agent. If only leftovers remain, kills them
+    /// and returns the evidence that they have exited.
     fn reattach(
         &self,
     ) -> impl Future<Output = Result<std::result::Result<Attached, Emptiness>>> + Send;
 
-    /// Makes a data directory with `initdb`: synced, with its roles, ready to be started sealed.
+    /// Creates a synced data directory with `initdb`, with the internal roles, ready to start
+    /// sealed.
     fn initialise(&self, spec: &ClusterSpec) -> impl Future<Output = Result<SystemId>> + Send;
 
-    /// What a stopped data directory that was not made by us is, and what stands against taking it
-    /// over.
+    /// Describes a stopped data directory that Quorate did not create, with any obstacles to
+    /// adopting it.
     fn adoptable(&self) -> impl Future<Output = Result<Adoptable>> + Send {
         async { Err(Error::Machine("nothing can be adopted here".to_owned())) }
     }
 
-    /// Keeps the configuration of data that somebody else made aside, once, before ours is written.
+    /// Saves the original configuration of adopted data, once, before Quorate's is written.
     fn keep_configuration(&self) -> impl Future<Output = Result<()>> + Send {
         async { Ok(()) }
     }
 
-    /// Turns off what of the machine would start a server on the stopped data directory beside us,
-    /// so that it can be undone. Says what was done, for a person; `None` where nothing was left to
-    /// do.
+    /// Reversibly disables anything on the host that would start a competing server on the stopped
+    /// data directory. Returns a description of the changes, or `None` if there was nothing to do.
     fn turn_off_starters(&self) -> impl Future<Output = Result<Option<String>>> + Send {
         async { Ok(None) }
     }
 
-    /// Whether the stopped data directory has WAL of `timeline` that begins at `lsn` or later, as a
-    /// standby has that received more than it replayed. Where that is not known it has.
+    /// Checks whether the stopped data directory has WAL of `timeline` at or after `lsn`, as on a
+    /// standby that received more than it replayed. Returns `true` if unknown.
     fn holds_wal_from(
         &self,
         timeline: Epoch,
@@ -437,94 +423,97 @@ pub trait Database: Send + Sync + 'static {
         async { Ok(true) }
     }
 
-    /// Takes over the data directory of a stopped primary: our users are made in it, and what was
-    /// configured is kept aside.
+    /// Adopts the data directory of a stopped primary: creates the internal roles and saves the
+    /// original configuration.
     fn adopt(&self, system_id: SystemId, epoch: Epoch) -> impl Future<Output = Result<()>> + Send {
         let _ = (system_id, epoch);
         async { Err(Error::Machine("nothing can be adopted here".to_owned())) }
     }
 
-    /// Whether data was restored beside the member's, and can take its place. An error says why not.
+    /// Checks that restored data is ready to replace the member's data. The error gives the reason
+    /// if not.
     fn look_at_restored(&self) -> impl Future<Output = Result<()>> + Send {
         async { Err(Error::Failed("nothing can be restored here".to_owned())) }
     }
 
-    /// Keeps the stopped data directory aside, and puts the restored data into its place. Called again for
-    /// the same operation it goes on where it was cut off.
+    /// Sets the stopped data directory aside and moves the restored data into its place. A repeated
+    /// call for the same operation resumes where it was interrupted.
     fn place_restored(&self, operation: u64) -> impl Future<Output = Result<()>> + Send {
         let _ = operation;
         async { Err(Error::Failed("nothing can be restored here".to_owned())) }
     }
 
-    /// Puts the data back that was there before that operation. Returns whether it is there: somebody may
-    /// have removed it.
+    /// Puts back the data from before that operation. Returns `false` if it has been removed.
     fn take_back(&self, operation: u64) -> impl Future<Output = Result<bool>> + Send {
         let _ = operation;
         async { Ok(false) }
     }
 
-    /// The process of a live server on the data directory, where no tree of ours runs.
+    /// Returns the PID of a live server on the data directory, when Quorate runs no process tree
+    /// there.
     fn stranger(&self) -> impl Future<Output = Result<Option<i32>>> + Send {
         async { Ok(None) }
     }
 
-    /// Looks into the stopped data directory. What is not known is the default.
+    /// Reads the control data of the stopped data directory. Unknown fields have their defaults.
     fn examine(&self) -> impl Future<Output = Result<Examined>> + Send {
         async { Ok(Examined::default()) }
     }
 
-    /// Starts a guard, and PostgreSQL under it. Returns once the postmaster runs; it may not take
-    /// connections yet.
+    /// Starts a guard, and PostgreSQL under it. Returns once the postmaster runs, which may be
+    /// before it accepts connections.
     fn start(
         &self,
         mode: &StartMode,
         spec: &ClusterSpec,
     ) -> impl Future<Output = Result<Started>> + Send;
 
-    /// The version of the running server, or else of the installed programs, such as "15.6"; empty where it is not known.
+    /// Returns the version of the running server, or else of the installed programs, such as
+    /// "15.6". Empty if unknown.
     fn version(&self) -> String {
         String::new()
     }
 
-    /// Programs of the operator that are told of the member's role.
+    /// Returns the operator's hook programs.
     fn hooks(&self) -> Arc<dyn Hooks> {
         Arc::new(NoHooks)
     }
 
-    /// The process tree as it changes.
+    /// Subscribes to the state of the process tree.
     fn tree(&self) -> watch::Receiver<Tree>;
 
-    /// Moves the kernel's deadline of the running tree, if it is that of this guard: a lease never
-    /// arms another life of it. On the path of every renewal: it waits for nothing but the guard.
+    /// Extends the kernel's kill deadline for the running tree, if it belongs to `guard`. A lease
+    /// never arms another guard instance. Every renewal calls this, so it waits for nothing but the
+    /// guard.
     fn arm(&self, guard: &GuardId, kill_at: BootTime) -> impl Future<Output = Result<()>> + Send;
 
-    /// Kills the process tree at once; without effect where none runs.
+    /// Kills the process tree at once. Does nothing if none is running.
     fn kill(&self) -> impl Future<Output = Result<()>> + Send;
 
-    /// Stops a running standby in order, and kills the tree where it does not end within a bound.
-    /// Returns once the postmaster has ended; without effect where none runs.
+    /// Shuts down a running standby cleanly, and kills the tree on timeout. Returns once the
+    /// postmaster has exited. Does nothing if none is running.
     fn stop(&self) -> impl Future<Output = Result<()>> + Send;
 
-    /// Returns once nothing of the process tree is left, and its guard is dismissed.
+    /// Returns once all processes of the tree have exited and its guard is dismissed.
     fn prove_empty(&self) -> impl Future<Output = Result<Emptiness>> + Send;
 
-    /// Seals the running standby: it takes no WAL from anywhere, and its position is final.
+    /// Seals the running standby: it receives no more WAL, and its end LSN is final.
     fn seal(
         &self,
         promise: Epoch,
         spec: &ClusterSpec,
     ) -> impl Future<Output = Result<Position>> + Send;
 
-    /// Has the sealed standby, whose position is known, look for WAL seldom. It can be told to become
-    /// anything as before.
+    /// Makes a sealed standby with a known end LSN poll for WAL less often. It can still be
+    /// switched to any role.
     fn rest(&self, promise: Epoch, spec: &ClusterSpec) -> impl Future<Output = Result<()>> + Send {
         let _ = (promise, spec);
         async { Ok(()) }
     }
 
-    /// Whether WAL or a copy may be taken from `standby` under this duty: it is a standby of the
-    /// cluster that has promised the duty's epoch and follows it, streams itself, and is not further
-    /// behind than a synchronous standby may be. An error says why not.
+    /// Checks that `standby` is a valid source of WAL or of a clone for this duty. It must be a
+    /// standby of the cluster that has promised and follows the duty's epoch, is streaming, and
+    /// lags no more than a synchronous standby may. The error gives the reason if not.
     fn check_standby(
         &self,
         duty: &FollowDuty,
@@ -535,23 +524,22 @@ pub trait Database: Send + Sync + 'static {
         async { Err(Error::NotReady("no standby can be asked".to_owned())) }
     }
 
-    /// Makes the running standby follow: the duty's upstream where it has one, which was asked
-    /// before, else the primary.
+    /// Makes the running standby follow the duty's upstream, which was checked before, or else the
+    /// primary.
     fn follow(
         &self,
         duty: &FollowDuty,
         spec: &ClusterSpec,
     ) -> impl Future<Output = Result<()>> + Send;
 
-    /// Makes the running PostgreSQL read its configuration again. What it found wrong with it, for
-    /// a person; `None` where nothing is.
+    /// Reloads PostgreSQL's configuration. Returns any errors in it, for display.
     fn reload(&self, spec: &ClusterSpec) -> impl Future<Output = Result<Option<String>>> + Send {
         let _ = spec;
         async { Ok(None) }
     }
 
-    /// Promotes the running sealed standby to the timeline of `epoch`, with `sync` in force and
-    /// writes held back from before the promotion on. Returns where each epoch begins.
+    /// Promotes the running sealed standby to the timeline of `epoch`. `sync` and the hold on
+    /// writes take effect before the promotion. Returns the start LSN of each epoch.
     fn promote(
         &self,
         epoch: Epoch,
@@ -559,7 +547,7 @@ pub trait Database: Send + Sync + 'static {
         spec: &ClusterSpec,
     ) -> impl Future<Output = Result<Lineage>> + Send;
 
-    /// Runs with `sync`, and waits for its barrier. Returns the postmaster's start, in
+    /// Applies `sync` and waits for its barrier. Returns the postmaster's start time, in
     /// microseconds since 1970.
     fn confirm_sync(
         &self,
@@ -569,8 +557,8 @@ pub trait Database: Send + Sync + 'static {
         spec: &ClusterSpec,
     ) -> impl Future<Output = Result<i64>> + Send;
 
-    /// Lifts the hold on writes. `sync` is what it runs with: where that is not so,
-    /// [`Error::Unconfirmed`], and nothing was changed.
+    /// Lifts the hold on writes. If the primary does not run with `sync`, fails with
+    /// [`Error::Unconfirmed`] and changes nothing.
     fn open_writes(
         &self,
         epoch: Epoch,
@@ -578,42 +566,43 @@ pub trait Database: Send + Sync + 'static {
         spec: &ClusterSpec,
     ) -> impl Future<Output = Result<()>> + Send;
 
-    /// Finds out where the hosts of these `host:port` are, for the time when nobody can tell. Waits for
-    /// nothing.
+    /// Resolves these `host:port` addresses in the background, in case DNS fails later.
     fn learn_addresses(&self, _others: &[String]) {}
 
     /// Names the members whose walsenders serve another server. A primary terminates those walsenders.
     fn set_impersonated(&self, _members: BTreeSet<MemberName>) {}
 
-    /// Does what makes an ordered stop of the primary short, beside everything else. Returns what is
-    /// still waited for, after a moment; `None` once it can be stopped. To be asked again until then.
+    /// Starts background work that shortens a clean shutdown of the primary. After a brief wait,
+    /// returns what is still pending, or `None` once the server can be stopped. Call it repeatedly
+    /// until then.
     fn get_ready(&self) -> impl Future<Output = Result<Option<Unready>>> + Send {
         async { Ok(None) }
     }
 
-    /// Whether PostgreSQL was told to stop in order, and gets on with it.
+    /// Returns whether PostgreSQL is shutting down cleanly and making progress.
     fn is_stopping(&self) -> bool {
         false
     }
 
-    /// Fast stop, so that `target` has everything. Returns once the postmaster has ended; kills the
-    /// tree where a standby holds it up, or nothing moves any more. It needs no session: where none
-    /// is let in, it goes without a last look at the standbys.
+    /// Performs a fast shutdown so that `target` receives all WAL. Returns once the postmaster has
+    /// exited. Kills the tree if a standby blocks the shutdown or progress stops. If no session can
+    /// be opened, the final check of the standbys is skipped.
     ///
-    /// Right before anything is stopped `asked` is looked at again: where it is not asked for any
-    /// more nothing is stopped, and the error is [`Error::NotReady`].
+    /// `asked` is checked again just before the shutdown. If it is no longer requested, nothing is
+    /// stopped and the error is [`Error::NotReady`].
     fn hand_over(
         &self,
         target: &MemberName,
         asked: &Asked,
     ) -> impl Future<Output = Result<()>> + Send;
 
-    /// Whether a rewind to the primary can be begun: it can be reached, leads its epoch, and has
-    /// done a checkpoint in it. Touches nothing.
+    /// Checks that a rewind can start: the primary is reachable, is in its epoch, and has completed
+    /// a checkpoint in it. Changes nothing.
     fn may_rewind(&self, duty: &FollowDuty) -> impl Future<Output = Result<()>> + Send;
 
-    /// Does what a rewind needs and what changes nothing of the data: it may take long, and be left at
-    /// any time. Returns why only a copy helps, if so. Any other error says nothing of the data.
+    /// Performs the steps of a rewind that do not change the data. This may take long and can be
+    /// canceled at any time. Returns a reason if only a re-clone can help. An error says nothing
+    /// about the data.
     fn prepare_rewind(
         &self,
         duty: &FollowDuty,
@@ -629,8 +618,8 @@ pub trait Database: Send + Sync + 'static {
         spec: &ClusterSpec,
     ) -> impl Future<Output = Result<Rewound>> + Send;
 
-    /// Keeps the old directory aside, and copies that of the first of the duty's sources, which was
-    /// asked before; the primary's where there is none.
+    /// Sets the old directory aside and clones the duty's first source, which was checked before,
+    /// or else the primary.
     fn clone_from(
         &self,
         duty: &FollowDuty,
@@ -638,47 +627,47 @@ pub trait Database: Send + Sync + 'static {
         progress: Progress,
     ) -> impl Future<Output = Result<SystemId>> + Send;
 
-    /// Whether a copy of the primary fits beside what is here. Removes replaced data directories
-    /// where it does not, and the bounds for them allow it; touches nothing else.
+    /// Checks whether a clone of the primary fits next to the existing data. If not, removes
+    /// replaced data directories as far as their retention limits allow. Changes nothing else.
     fn space_for_copy(&self, duty: &FollowDuty) -> impl Future<Output = Result<CopySpace>> + Send;
 
-    /// Looks at the file systems of the member. At most one look is under way: where one hangs,
-    /// others fail at once.
+    /// Scans the member's file systems. Only one scan runs at a time: while one hangs, others fail
+    /// at once.
     fn survey(&self) -> impl Future<Output = Result<Survey>> + Send;
 
-    /// Whether PostgreSQL has said, since it was started last, that there was no room on a disk.
+    /// Checks whether PostgreSQL has logged a disk-full error since its last start.
     fn said_no_space(&self) -> impl Future<Output = Result<bool>> + Send;
 
-    /// Whether it is proven that the data is why PostgreSQL ended before it answered. Nothing else is
-    /// a reason to give data up: neither settings, nor files that are missing elsewhere, nor that no
-    /// reason is found. Asked once nothing of it is left.
+    /// Checks whether the data is proven to have caused a failed start. Nothing else justifies
+    /// discarding data: not settings, not files missing elsewhere, and not an unknown cause. Call
+    /// this after all processes have exited.
     fn data_to_blame(&self) -> impl Future<Output = Result<bool>> + Send {
         std::future::ready(Ok(true))
     }
 
-    /// What PostgreSQL gave up with, where it said so since it was started last, for a person.
+    /// Returns PostgreSQL's fatal error since its last start, if it logged one, for display.
     fn last_words(&self) -> impl Future<Output = Result<Option<String>>> + Send {
         std::future::ready(Ok(None))
     }
 
-    /// Where the primary's log ends now, and in which epoch; asked of the primary itself.
+    /// Queries the primary for its current epoch and end of WAL.
     fn primary_position(
         &self,
         duty: &FollowDuty,
     ) -> impl Future<Output = Result<(Epoch, Lsn)>> + Send;
 
-    /// Asks the running PostgreSQL what it is.
+    /// Queries the running PostgreSQL for its role and replication status.
     fn observe(&self) -> impl Future<Output = Result<Seen>> + Send;
 
-    /// Asks one question, to see whether PostgreSQL does its work. What has no answer after
-    /// `patience` is given up; one question never waits for another.
+    /// Runs one health probe, and aborts it after the given timeout. Probes never wait for each
+    /// other.
     fn ask(&self, question: Question, patience: Duration) -> impl Future<Output = Answer> + Send;
 
-    /// What the processes do that have to answer. `since` is when the new connection was asked
-    /// for that is not answered yet. It waits for none of them, and for no disk.
+    /// Samples the processes that must answer the probes. `since` is the start time of a pending
+    /// connection attempt. Waits neither for those processes nor for a disk.
     fn vitals(&self, since: Option<BootTime>) -> impl Future<Output = Vitals> + Send;
 
-    /// What the checkpointer does, and whether a checkpoint is overdue by far.
+    /// Returns the checkpointer's activity, and whether a checkpoint is long overdue.
     fn checkpointer(&self) -> impl Future<Output = (Activity, bool)> + Send;
 
     /// Compares the running server's programs with the installed ones. An error proves nothing.
@@ -698,13 +687,13 @@ pub trait Database: Send + Sync + 'static {
         async { Verdict::Unknown }
     }
 
-    /// Every setting that the running PostgreSQL knows.
+    /// Lists every setting that the running PostgreSQL supports.
     fn catalogue(&self) -> impl Future<Output = Result<Catalogue>> + Send {
         async { Err(Error::NotReady("no settings can be asked for".to_owned())) }
     }
 
-    /// Moves the unused slots of these members forward on a primary, to where they are: they stream
-    /// from another standby.
+    /// On a primary, advances the unused slots of members that stream from another standby to their
+    /// current LSNs.
     fn advance_slots(
         &self,
         members: &[(MemberName, Lsn)],
@@ -713,9 +702,10 @@ pub trait Database: Send + Sync + 'static {
         async { Ok(()) }
     }
 
-    /// Looks after the operator's archive, where there is one. `leads` is whether the member is the
-    /// primary of the newest epoch that is agreed on, and open for writes: then the archive gets what
-    /// primaries of before owe to it. `heard` is what others know, `level` the one in use.
+    /// Maintains the operator's WAL archive, if there is one. `leads` is whether the member is the
+    /// writable primary of the newest committed epoch. If so, it queues the files that earlier
+    /// primaries did not archive. `heard` is the progress that other members report, and `level` is
+    /// the feature level in use.
     fn keep_archive(
         &self,
         epoch: Epoch,
@@ -727,27 +717,27 @@ pub trait Database: Send + Sync + 'static {
         async { Ok(()) }
     }
 
-    /// What is known of the archive.
+    /// Returns the known archive progress.
     fn archived(&self) -> Option<Archived> {
         None
     }
 
-    /// What keeps the data from following another data centre, by the process that sees to that.
+    /// Returns the problems that the standby cluster process reports about following its source.
     fn follows(&self) -> impl Future<Output = Result<Vec<String>>> + Send {
         async { Ok(Vec::new()) }
     }
 
-    /// What is known of the cluster's backups, for people.
+    /// Returns the status of the cluster's backups, for display.
     fn backups(&self) -> Option<Coverage> {
         None
     }
 
-    /// What the running server last said of itself, for people.
+    /// Returns the running server's last reported details, for display.
     fn server(&self) -> Server {
         Server::default()
     }
 
-    /// Looks after what changes slowly: slots, settings that somebody changed, commits that are
-    /// weakened, strangers that call themselves members.
+    /// Runs one maintenance round, which covers slots, manually changed settings, weak
+    /// `synchronous_commit` values and impostors.
     fn maintain(&self, upkeep_duty: &UpkeepDuty) -> impl Future<Output = Result<Upkeep>> + Send;
 }

@@ -1,9 +1,9 @@
-//! Keeps the lease of a primary that no controller answers, by the promises of all of its peers;
-//! and gives such promises to others.
+//! Failsafe: extends a primary's lease with promises from all its peers while no controller
+//! responds, and gives such promises to other primaries.
 //!
-//! Who may do so, and when, is decided in `domain::failsafe`. Here the peers are asked, all at the
-//! same time, while the renewer goes on asking the controllers: the first acknowledgement of theirs
-//! ends it, and so does the first refusal.
+//! `domain::failsafe` decides who may do so, and when. This module queries all peers concurrently
+//! while the renewer keeps trying the controllers. The first acknowledgment or refusal from a
+//! controller ends failsafe mode.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -28,15 +28,15 @@ use crate::driver::{Database, Seen};
 use crate::renew::arm;
 use crate::shared::{Inner, Shared};
 
-/// How often is looked whether there is a lease to keep.
+/// Interval between checks for a lease to extend.
 const IDLE: Duration = Duration::from_millis(500);
-/// How long is waited at least between two looks.
+/// Minimum delay between two iterations.
 const LOOK_MIN: Duration = Duration::from_millis(1);
 
-// ---- for others ----
+// ---- promises to other members ----
 
-/// The answer to another agent. It waits for nothing, and is kept in memory only: who starts anew
-/// stands back as if it had just promised.
+/// Handles another agent's request for a promise. It never blocks, and the promise is kept only in
+/// memory: a restarted agent abstains as if it had just promised.
 pub(super) fn answer<D: Database, C: Clock>(
     members: &[Arc<Shared<D, C>>],
     question: &Question,
@@ -51,7 +51,7 @@ pub(super) fn answer<D: Database, C: Clock>(
     if !inner.loaded {
         return not_here;
     }
-    // Under one lock with the promise: what it has promised the control plane is not behind it.
+    // Check and promise under one lock, so that the epoch promised to the control plane is current.
     let leads = inner.primary_epoch().is_some() || inner.life.claim.is_some();
     match judge(question, inner.record.promised, leads, state.as_deref()) {
         Err(denial) => PromiseReply::Denied(denial),
@@ -64,18 +64,18 @@ pub(super) fn answer<D: Database, C: Clock>(
     }
 }
 
-// ---- for its own lease ----
+// ---- this member's lease ----
 
-/// A lease that the peers may keep.
+/// A lease that the peers may extend.
 struct Keep {
     epoch: Epoch,
     guard: GuardId,
     timing: Timing,
-    /// When they are asked.
+    /// Time of the next request to the peers.
     due: BootTime,
-    /// How far it has come, as last seen.
+    /// The primary's last observed flush LSN.
     end: Option<Lsn>,
-    /// Who is asked, and where; `None` where it is not known where.
+    /// Peers to query, with their agent addresses if known.
     peers: Vec<(MemberName, Option<String>)>,
 }
 
@@ -85,7 +85,7 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
 ) {
     let mut news = shared.known.watch();
     loop {
-        // Marked as seen before it is looked at, so that nothing is missed.
+        // Mark the state as seen before reading it, so that no change is missed.
         drop(news.borrow_and_update());
         let state = shared.state();
         let now = shared.clock.now();
@@ -93,7 +93,7 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
         let Some(keep) = keep else {
             let tenure = state.as_ref().and_then(|state| state.tenure.as_ref());
             if !tell_end(&shared, now) && !tenure.is_some_and(|tenure| tenure.failsafe) {
-                // In this epoch there is none to keep.
+                // This epoch has no lease to extend.
                 news.another().await;
             } else {
                 RT::sleep(IDLE).await;
@@ -123,7 +123,7 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
     }
 }
 
-/// What there is to keep now, if anything.
+/// Returns the lease that failsafe may extend now, if any.
 fn keep<D: Database, C: Clock>(
     shared: &Shared<D, C>,
     state: &ClusterState,
@@ -151,8 +151,8 @@ fn keep<D: Database, C: Clock>(
     })
 }
 
-/// The lease of a primary that runs, is claimed, and was refused by nobody. One that has run out is
-/// over for good.
+/// Returns the lease of a running primary if it is claimed and was never refused. An expired lease
+/// is never revived.
 fn held(inner: &Inner, now: BootTime) -> Option<HolderLease> {
     let lease = inner.life.lease?;
     let runs = matches!(
@@ -165,13 +165,13 @@ fn held(inner: &Inner, now: BootTime) -> Option<HolderLease> {
     fit.then_some(lease)
 }
 
-/// Asks every peer at once. The first that does not promise ends the round.
+/// Requests promises from all peers concurrently. The first failure ends the round.
 async fn ask_all<RT: Runtime, T: Transport, D: Database, C: Clock>(
     shared: &Shared<D, C>,
     client: &Client<T>,
     keep: &Keep,
 ) -> Result<(), String> {
-    // A round never takes longer than it is to the next one.
+    // A round never lasts longer than the interval to the next one.
     let deadline = keep.timing.renew();
     let mut asked: Vec<Boxed<'_, Result<(), String>>> = Vec::new();
     for (peer, address) in &keep.peers {
@@ -200,7 +200,7 @@ async fn ask_all<RT: Runtime, T: Transport, D: Database, C: Clock>(
     all(asked).await
 }
 
-/// Waits until all are there, or the first has failed.
+/// Waits until all futures have succeeded or one has failed.
 async fn all(mut futures: Vec<Boxed<'_, Result<(), String>>>) -> Result<(), String> {
     let mut spare = without(Mutant::PeerMissing);
     poll_fn(move |cx| {
@@ -223,7 +223,8 @@ async fn all(mut futures: Vec<Boxed<'_, Result<(), String>>>) -> Result<(), Stri
     .await
 }
 
-/// All have promised: the lease runs on from before they were asked. Whether it does.
+/// Extends the lease after all peers have promised, counting from before the requests were sent.
+/// Returns whether it was extended.
 async fn extend<RT: Runtime, D: Database, C: Clock>(
     shared: &Shared<D, C>,
     keep: &Keep,
@@ -273,8 +274,8 @@ async fn extend<RT: Runtime, D: Database, C: Clock>(
     true
 }
 
-/// Tells the end of it: a controller has acknowledged, or there is nothing to keep any more. Returns whether it goes
-/// on.
+/// Reports the end of failsafe mode if a controller has acknowledged the lease or the lease is
+/// gone. Returns whether failsafe mode continues.
 fn tell_end<D: Database, C: Clock>(shared: &Shared<D, C>, now: BootTime) -> bool {
     let (over, alarmed, kept) = {
         let mut inner = shared.lock();

@@ -1,7 +1,7 @@
-//! The fence: kills the process tree at the end of the lease, whatever else the agent is doing.
+//! Fencing: kills the process tree when the lease expires, whatever else the agent is doing.
 //!
-//! It is the first of two. The second is the kernel's timer in the guard, a little later, which
-//! needs no agent at all.
+//! This is the first of two fences. The second is the guard's kernel timer, which fires slightly
+//! later and needs no agent.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,11 +13,11 @@ use tracing::error;
 use crate::driver::Database;
 use crate::shared::Shared;
 
-/// How often is looked whether there is a lease. Less than any lease lasts.
+/// Interval between checks while there is no lease. Shorter than any lease.
 const NO_LEASE: Duration = Duration::from_millis(1000);
-/// How often the lease is looked at where nothing is due.
+/// Maximum interval between checks of a valid lease.
 const IDLE: Duration = Duration::from_millis(500);
-/// How long the guard may take to be told.
+/// Timeout of the kill request to the guard.
 const KILL: Duration = Duration::from_millis(500);
 
 pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<Shared<D, C>>) {

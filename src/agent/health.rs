@@ -1,7 +1,7 @@
-//! Watches whether PostgreSQL does its work, and gives a primary up that does not.
+//! Monitors PostgreSQL's health and demotes a primary that hangs.
 //!
-//! Each question is asked by itself, so that one without an answer holds up neither the others nor
-//! anybody else. What follows is `domain::health`; here is when to ask, and what to do about it.
+//! Each probe runs independently, so an unanswered one blocks nothing else. `domain::health`
+//! evaluates the results. This module schedules the probes and acts on the verdict.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -20,22 +20,23 @@ use tracing::{error, info};
 use crate::driver::Database;
 use crate::shared::Shared;
 
-/// How often each question is asked.
+/// Interval between runs of each probe.
 const ASK_EVERY: Duration = Duration::from_secs(2);
-/// How often is looked at what the answers say; one that is missing for as long is looked into.
+/// Interval between evaluations. A probe that has been pending this long triggers process sampling.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How often is looked whether there is anything to watch.
+/// Interval between checks for a server to monitor.
 const IDLE: Duration = Duration::from_secs(1);
-/// How long an answer on an open connection is waited for, before another is opened.
+/// Timeout of a probe on an open connection, after which a new one is opened.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// And how long a new connection: whoever waits for a locked catalog is not to be joined by many.
+/// Timeout of the new-connection probe. It is long so that connections do not pile up behind a
+/// locked catalog.
 const PATIENCE_NEW: Duration = Duration::from_secs(60);
-/// How old the word of another member may be that could take over.
+/// Maximum age of the last report from a failover candidate.
 const HEARD: Duration = Duration::from_secs(3);
-/// How long the processes may take to be looked at.
+/// Timeout for sampling the processes.
 const LOOK: Duration = Duration::from_secs(2);
 
-/// What is watched: one life of PostgreSQL in one role.
+/// Monitoring target: one run of PostgreSQL in one role.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Watched {
     guard: Option<GuardId>,
@@ -58,8 +59,8 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<Shared<D
     }
 }
 
-/// What there is to watch. What starts, stops or is on its way to another role is not asked: that
-/// it does not answer would say nothing.
+/// Returns the server to monitor. One that is starting, stopping or changing role is not probed,
+/// because a missing response would prove nothing.
 fn life<D: Database, C: Clock>(shared: &Shared<D, C>) -> Option<Watched> {
     let inner = shared.lock();
     if !inner.life.was_ready || inner.busy.is_some() || inner.life.hung {
@@ -73,7 +74,7 @@ fn life<D: Database, C: Clock>(shared: &Shared<D, C>) -> Option<Watched> {
     Some(Watched { guard: inner.life.guard.clone(), primary })
 }
 
-/// Watches one life until it is over or given up. Questions that are under way then are dropped.
+/// Monitors one run until it ends or is demoted. Pending probes are then dropped.
 async fn watch<RT: Runtime, D: Database, C: Clock>(shared: &Shared<D, C>, watched: &Watched) {
     let limits = Limits::with(shared.options.hung_after);
     let health = Mutex::new(Health::new(limits));
@@ -91,7 +92,7 @@ fn lock(health: &Mutex<Health>) -> MutexGuard<'_, Health> {
     health.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Asks one question again and again.
+/// Runs one probe repeatedly.
 async fn ask<RT: Runtime, D: Database, C: Clock>(
     shared: &Shared<D, C>,
     health: &Mutex<Health>,
@@ -102,7 +103,7 @@ async fn ask<RT: Runtime, D: Database, C: Clock>(
         lock(health).asked(question, shared.clock.now());
         let answer = shared.database.ask(question, patience).await;
         if question == Question::New {
-            // Of a standby its primary wants to know it, and of both who looks on.
+            // The primary needs this from its standbys, and status views show it for both roles.
             let service = &mut shared.lock().life.service;
             service.welcomes = matches!(answer, Answer::Ok { .. } | Answer::Exhausted);
             service.barred = matches!(answer, Answer::Barred(_));
@@ -112,8 +113,8 @@ async fn ask<RT: Runtime, D: Database, C: Clock>(
     }
 }
 
-/// Looks at what the answers say, and at the processes where some are missing. Returns when the
-/// life is over.
+/// Evaluates the probe results, and samples the processes while some are pending. Returns when the
+/// run ends.
 async fn judge<RT: Runtime, D: Database, C: Clock>(
     shared: &Shared<D, C>,
     health: &Mutex<Health>,
@@ -159,11 +160,11 @@ async fn judge<RT: Runtime, D: Database, C: Clock>(
     }
 }
 
-/// Whether another member could be the next primary and lets sessions in, by the leader's word, and
-/// would be the next one: not where that has happened too often of late.
+/// Checks whether, according to the leader, another member is eligible for promotion and accepts
+/// connections. Returns `false` if there were too many recent failovers.
 fn has_relief<D: Database, C: Clock>(shared: &Shared<D, C>) -> bool {
     let Some(state) = shared.state() else { return false };
-    // Where peers keep the lease, nobody can take over.
+    // No failover is possible in failsafe mode.
     if state.paused.is_some()
         || crash_bound_exceeded(&state, shared.clock.wall())
         || shared.lock().life.kept
@@ -179,16 +180,16 @@ fn has_relief<D: Database, C: Clock>(shared: &Shared<D, C>) -> bool {
     })
 }
 
-/// Gives the primary up: from here on no renewal of its lease leaves, so that it ends with its
-/// lease even where nothing else can be done. Returns whether it did.
+/// Demotes the primary by stopping its lease renewals, so that it ends with its lease even if
+/// nothing else works. Returns whether it was demoted.
 fn give_up<D: Database, C: Clock>(
     shared: &Shared<D, C>,
     watched: &Watched,
     rule: Question,
     why: &str,
 ) -> bool {
-    // A standby that does not answer is sealed, or killed where that does not work, once it
-    // matters; until then it holds nobody up.
+    // An unresponsive standby is sealed when that matters, or killed if sealing fails. Until then
+    // it blocks nothing.
     let given_up = watched.primary
         && !without(Mutant::FrozenKeepsLease)
         && shared.update(|inner| {

@@ -1,9 +1,9 @@
-//! Programs of the operator that are run when the member's role changes.
+//! Schedules the operator's hook programs when the member's role changes.
 //!
-//! Owns when they are told what. They run in a task of their own, one at a time: what changes
-//! meanwhile is told afterwards, and only the newest of it, but for the end of a primary that was
-//! told of: that is told before anything else. Nothing waits for them but a promotion, and that for
-//! a bounded time; a fence, a renewal, a close or a stop never do.
+//! Hooks run in their own task, one at a time. Of the changes that occur meanwhile, only the newest
+//! is reported afterwards. The exception is the end of a reported primary, which is reported first.
+//! Only a promotion waits for a hook, and for a bounded time. Fencing, renewals, closing an epoch
+//! and shutdown never do.
 
 use std::fmt;
 use std::sync::Arc;
@@ -20,25 +20,26 @@ use quorate_types::{BootTime, Epoch};
 use crate::driver::Database;
 use crate::shared::Shared;
 
-/// How often the member's role is looked at.
+/// Interval between checks of the member's role.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// Longest time that a promotion waits for a hook: the promotion itself needs the rest.
+/// Maximum time that a promotion waits for a hook. The promotion itself needs the rest of its
+/// deadline.
 pub const BEFORE_PROMOTION_MAX: Duration = Duration::from_secs(20);
 const _: () = assert!(BEFORE_PROMOTION_MAX.as_secs() * 3 <= PROMOTION_DEADLINE.as_secs());
 
-/// When a hook runs.
+/// Event that triggers a hook.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hook {
     /// After the member's role has changed.
     RoleChange,
     /// Before the member is promoted.
     BeforePromotion,
-    /// Once the member that made the first data directory is open for writes.
+    /// Once the member that created the first data directory is open for writes.
     AfterBootstrap,
 }
 
 impl Hook {
-    /// Its name, as in the configuration.
+    /// Returns the hook's name in the configuration.
     pub fn name(self) -> &'static str {
         match self {
             Hook::RoleChange => "on_role_change",
@@ -48,16 +49,16 @@ impl Hook {
     }
 }
 
-/// What a hook is told of the member.
+/// Member role as reported to hooks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// It is open for writes.
+    /// Open for writes.
     Primary,
-    /// It follows a primary.
+    /// Following a primary.
     Standby,
-    /// It was primary, its lease ran out, and its processes are killed.
+    /// A primary whose lease expired and whose processes were killed.
     Fenced,
-    /// It does not run, or was stopped.
+    /// Not running, or stopped.
     Stopped,
 }
 
@@ -72,19 +73,18 @@ impl fmt::Display for Role {
     }
 }
 
-/// One run of a hook.
+/// One invocation of a hook.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Call {
-    /// The role is this now.
+    /// The member now has this role.
     RoleChange(Role, Epoch),
     /// The member is about to be promoted to this epoch.
     BeforePromotion(Epoch),
-    /// The cluster's first primary takes writes.
+    /// The cluster's first primary accepts writes.
     AfterBootstrap,
 }
 
 impl Call {
-    /// Which hook.
     pub fn hook(&self) -> Hook {
         match self {
             Call::RoleChange(..) => Hook::RoleChange,
@@ -107,18 +107,18 @@ impl fmt::Display for Call {
 
 /// The hooks of a member.
 pub trait Hooks: fmt::Debug + Send + Sync + 'static {
-    /// Whether there is one.
+    /// Returns whether this hook is configured.
     fn has(&self, hook: Hook) -> bool;
 
-    /// Whether the member gives an epoch up where [`Hook::BeforePromotion`] fails.
+    /// Returns whether the member abandons its epoch if [`Hook::BeforePromotion`] fails.
     fn is_required(&self) -> bool;
 
-    /// Runs one, for a bounded time. A future that is dropped kills all of its processes. An error
-    /// says how it failed, in a form that may be shown to everybody: no output of it.
+    /// Runs a hook with a timeout. Dropping the future kills all of its processes. The error is
+    /// safe to show to anyone: it contains none of the hook's output.
     fn run(&self, call: Call) -> Boxed<'static, Result<(), String>>;
 }
 
-/// None at all.
+/// Implementation with no hooks configured.
 #[derive(Debug, Clone, Copy)]
 pub struct NoHooks;
 
@@ -136,23 +136,23 @@ impl Hooks for NoHooks {
     }
 }
 
-/// How an epoch of this member ends.
+/// Returns the role to report when this member's epoch ends: stopped or fenced.
 pub(super) fn end_of(epoch: Epoch, lease: Option<HolderLease>, now: BootTime) -> (Role, Epoch) {
     let leased = lease.is_some_and(|l| l.may_write(epoch, now));
     (if leased { Role::Stopped } else { Role::Fenced }, epoch)
 }
 
-/// What was seen of a member's role.
+/// Tracks the member's role and what has been reported to the hook.
 #[derive(Debug, Clone, Copy, Default)]
 struct Seen {
     newest: Option<(Role, Epoch)>,
-    /// How the last epoch ended here. A new role may be reached before anybody looks.
+    /// Role with which the last epoch ended here. A new role may be reached before the next check.
     ended: Option<(Role, Epoch)>,
     told: Option<(Role, Epoch)>,
 }
 
 impl Seen {
-    /// Takes a look. What is on its way from one role to another keeps the one that it had.
+    /// Updates the role from the process state. A member in transition keeps its previous role.
     fn look(&mut self, process: &Process, ended: Option<(Role, Epoch)>) {
         self.ended = ended;
         let next = match (process, self.newest) {
@@ -169,7 +169,7 @@ impl Seen {
         self.newest = Some(next);
     }
 
-    /// What is to be told next, if anything; it counts as told.
+    /// Returns the next role to report, if any, and marks it as reported.
     fn tell(&mut self) -> Option<(Role, Epoch)> {
         let untold = match (self.told, self.ended) {
             (Some((Role::Primary, told)), Some((_, ended))) if told == ended => self.ended,
@@ -229,13 +229,13 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<Shared<D
 }
 
 impl<D: Database, C: Clock> Shared<D, C> {
-    /// Whether anything is told to hooks of their own accord.
+    /// Returns whether any hook is configured that the hook task runs.
     pub(super) fn has_hooks(&self) -> bool {
         let hooks = self.database.hooks();
         hooks.has(Hook::RoleChange) || hooks.has(Hook::AfterBootstrap)
     }
 
-    /// Writes into the history what became of a hook.
+    /// Records a hook's outcome in the event history.
     pub(super) fn tell_of_hook(&self, call: Call, outcome: &Result<(), String>) {
         match outcome {
             Ok(()) => self.notice(NoticeCode::HookRan, format!("{call} ran")),
@@ -283,7 +283,7 @@ mod tests {
         seen.newest
     }
 
-    /// What is told of looks, where nothing runs for long.
+    /// Returns the roles reported for these observations, assuming that hooks finish at once.
     fn told(looks: &[(&Process, Option<(Role, Epoch)>)]) -> Vec<(Role, Epoch)> {
         let mut seen = Seen::default();
         let mut told = Vec::new();
@@ -301,7 +301,7 @@ mod tests {
         assert_eq!(after(&[&primary(false)]), None);
         assert_eq!(after(&[&primary(true)]), Some((Role::Primary, EPOCH)));
         assert_eq!(after(&[&following]), Some((Role::Standby, EPOCH)));
-        // On its way to be primary it is what it was.
+        // During promotion it keeps its previous role.
         let sealed = Process::Sealed { promise: Epoch(4), position: None };
         let on_its_way = [&following, &sealed, &primary(false)];
         assert_eq!(after(&on_its_way), Some((Role::Standby, EPOCH)));
@@ -330,7 +330,7 @@ mod tests {
             seen,
             [(Role::Primary, EPOCH), (Role::Stopped, EPOCH), (Role::Standby, Epoch(4))]
         );
-        // One that was never told of as primary is told of as what it is.
+        // If it was never reported as primary, only its current role is reported.
         assert_eq!(told(&[(&standby, stopped)]), [(Role::Standby, Epoch(4))]);
     }
 }

@@ -1,24 +1,23 @@
-//! The agent: one member's desired state, made real.
+//! The agent: brings each member of a node to its desired state.
 //!
-//! Owns the loop that reconciles a member, the renewal of its lease, the fence at the lease's end,
-//! and what is reported of it. May import the domain, the session's client, the database drivers
-//! and the clock. Nothing here decides who may be primary: `domain::reconcile` does.
+//! Holds the reconciliation loop, lease renewal, fencing at lease expiry, and status reports.
+//! Nothing here decides who may be primary; `domain::reconcile` does.
 //!
-//! Several tasks serve one member, so that nothing slow holds up what is urgent:
+//! Several tasks serve each member, so that slow work never delays urgent work:
 //!
-//! - the *worker* carries out one action at a time, and leaves one that can be begun anew as soon as
-//!   another has to be done;
+//! - the *worker* executes one action at a time, and abandons a restartable action as soon as
+//!   another one is needed;
 //! - the *renewer* renews the leases of all members of the node in one call;
-//! - the *failsafe* asks the peers while no controller answers;
-//! - the *fence* kills the process tree at the end of the lease, whatever the worker does;
-//! - the *observer* asks PostgreSQL what it is, the *health check* whether it hangs;
+//! - the *failsafe* asks the peers for promises while no controller responds;
+//! - the *fence* kills the process tree when the lease expires, regardless of the worker;
+//! - the *observer* queries PostgreSQL's status, and the *health check* detects hangs;
 //! - the *readiness checks* test what a promotion will need;
-//! - the *survey* looks at the file systems;
-//! - the *lookout* knocks at the primary's machine, where a takeover may be early;
+//! - the *disk usage scan* measures the file systems;
+//! - the *primary probe* connects to the primary's host if early failover is enabled;
 //! - the *connectivity check* tests the path to the primary while a standby does not stream;
-//! - the *upstream watch* asks the standby that a cascaded member streams from;
-//! - the *reporter* tells the leader, and the *catalogue* is sent beside it;
-//! - *hooks* run programs of the operator, where there are any.
+//! - the *upstream check* queries the standby that a cascaded member streams from;
+//! - the *reporter* reports to the leader, and a separate task sends the *settings catalog*;
+//! - *hooks* run the operator's programs, if any are configured.
 
 mod catalogue;
 mod connectivity;
@@ -57,44 +56,42 @@ use driver::Database;
 use poll::Known;
 use shared::Shared;
 
-/// One member that this node runs.
+/// Configuration of one member that this node runs.
 #[derive(Debug, Clone)]
 pub struct Member {
-    /// Its cluster.
     pub cluster: ClusterName,
-    /// Its name.
     pub name: MemberName,
-    /// `host:port` where others reach its PostgreSQL.
+    /// `host:port` at which others reach its PostgreSQL.
     pub address: String,
-    /// `host:port` where other agents reach this one; `None` where nobody listens.
+    /// `host:port` at which other agents reach this one; `None` if it does not listen.
     pub agent_address: Option<String>,
     /// Breaks ties between candidates.
     pub priority: i32,
-    /// What the operator says of it.
     pub tags: Tags,
-    /// Whether data of a server that was not ours may be taken over.
+    /// Whether existing data of a server not created by Quorate may be adopted.
     pub adopt: bool,
-    /// Whether its data follows a cluster that another data centre leads, until it is taken over.
+    /// Whether the member belongs to a standby cluster, which replicates from another data center
+    /// until it is promoted.
     pub follow: bool,
-    /// What this node's configuration asks of the cluster: used where the cluster is new.
+    /// Cluster configuration from this node's file. Used only when the cluster is created.
     pub spec: ClusterSpec,
 }
 
-/// How the agent works.
+/// Options of the agent.
 #[derive(Debug, Clone)]
 pub struct Options {
     /// Whether to run failover readiness checks. A simulated database has no binaries or collations to check.
     pub checks_readiness: bool,
-    /// This node.
+    /// Name of this node.
     pub node: NodeName,
-    /// How often a member is observed and reported without being asked to.
+    /// Interval at which each member is observed and reported, apart from explicit requests.
     pub report_every: Duration,
-    /// How long what has to answer may do nothing at all before PostgreSQL is given up as hung.
+    /// Time without any progress after which PostgreSQL is considered hung.
     pub hung_after: Duration,
-    /// How long a primary that is to hand over waits at most for the open transactions of proxies' clients. With
-    /// nothing the leader is not asked for them.
+    /// Maximum time that a primary waits before a switchover for the open transactions of proxy
+    /// clients. If zero, the leader is not asked about them.
     pub notice: Duration,
-    /// What is wrong with the node itself: every member reports it.
+    /// Alarms of the node itself, which every member includes in its reports.
     pub node_alarms: watch::Receiver<Vec<Alarm>>,
 }
 
@@ -106,17 +103,18 @@ pub struct Agent<D, C> {
     clock: Arc<C>,
 }
 
-/// Tells whether a member of the node leads, while the agent runs.
+/// Callback that tells whether a member of this node may be primary, while the agent runs.
 pub type Leads = Arc<dyn Fn() -> bool + Send + Sync>;
 
-/// Tells what the members of the node are, while the agent runs.
+/// Callback that returns the status of this node's members, while the agent runs.
 pub type Owned = Arc<dyn Fn() -> Vec<Own> + Send + Sync>;
 
-/// Has the agent query the PostgreSQL of a cluster's member now, ahead of its schedule.
+/// Callback that makes the agent query the PostgreSQL of a cluster's member immediately, ahead of
+/// its schedule.
 pub type Observe = Arc<dyn Fn(&ClusterName) + Send + Sync>;
 
 impl<D: Database, C: Clock> Agent<D, C> {
-    /// An agent with these members, which does nothing yet.
+    /// Creates an agent for these members without starting it.
     pub fn new(options: Options, members: Vec<(Member, Arc<D>)>, clock: Arc<C>) -> Self {
         let known = Known::new();
         let shared = |(member, database): (Member, Arc<D>)| {
@@ -127,24 +125,24 @@ impl<D: Database, C: Clock> Agent<D, C> {
         Self { options, members, known, clock }
     }
 
-    /// The newest agreed state that the agent has heard of.
+    /// Returns a receiver of the newest replicated state that the agent knows.
     pub fn agreed(&self) -> watch::Receiver<Arc<Snapshot>> {
         self.known.watch()
     }
 
-    /// The answers to other agents, while the agent runs.
+    /// Returns the handler for failsafe requests from other agents.
     pub fn promises(&self) -> Promises {
         let members = self.members.clone();
         Arc::new(move |question| failsafe::answer(&members, question))
     }
 
-    /// What its members are at the moment of asking.
+    /// Returns a callback that gives the current status of the members.
     pub fn own(&self) -> Owned {
         let members = self.members.clone();
         Arc::new(move || members.iter().filter_map(|m| m.own()).collect())
     }
 
-    /// Returns the function that refreshes what [`Self::own`] tells of a member.
+    /// Returns a callback that refreshes the status that [`Self::own`] gives for a member.
     pub fn observer(&self) -> Observe {
         let members = self.members.clone();
         Arc::new(move |cluster| {
@@ -153,8 +151,9 @@ impl<D: Database, C: Clock> Agent<D, C> {
         })
     }
 
-    /// Whether a member leads or is being copied, or is not known yet not to: what it runs may be
-    /// about to be taken over.
+    /// Returns a callback that tells whether any member is primary, is being cloned, or has not
+    /// loaded its state yet. In the last case the agent may be about to reattach to a running
+    /// primary.
     pub fn leads(&self) -> Leads {
         let members = self.members.clone();
         Arc::new(move || {
@@ -166,9 +165,9 @@ impl<D: Database, C: Clock> Agent<D, C> {
     }
 }
 
-/// Runs the agent of a node, with all of its members. Once `stop` is true it stops every member in
-/// order, tells the leader, and returns. A future that is dropped leaves PostgreSQL running under
-/// its guards, for the next agent to take over within the lease.
+/// Runs the agent of a node with all of its members. Once `stop` is true, it shuts every member
+/// down cleanly, notifies the leader, and returns. Dropping the future leaves PostgreSQL running
+/// under its guards, so that the next agent can reattach within the lease.
 pub async fn run<RT, T, D, C>(agent: Agent<D, C>, client: Client<T>, stop: watch::Receiver<bool>)
 where
     RT: Runtime,
@@ -213,11 +212,12 @@ where
         tasks.push(Box::pin(catalogue::run::<RT, T, D, C>(shared.clone(), client.clone())));
         tasks.push(Box::pin(report::run::<RT, T, D, C>(shared, client.clone())));
     }
-    // Each on its own, so that none waits for another's turn.
+    // Spawn each task separately, so that none waits for another to yield.
     let handles: Vec<_> = tasks.into_iter().map(RT::spawn).collect();
     let watched = handles.into_iter().map(|handle| -> quorate_host::runtime::Boxed<'static, ()> {
         Box::pin(async {
-            // They never end: a panic in one must end the process, not a member's care alone.
+            // These tasks never return. A panic in one must terminate the process, rather than
+            // leave a member unmanaged.
             drop(handle.await);
             tracing::error!("a task of the agent failed: the daemon ends, and is to be restarted");
         })

@@ -1,4 +1,5 @@
-//! What is known of a member for a time only: each part ends as a whole, with what it is about.
+//! In-memory member state, grouped by lifetime: per server run, per data directory and per cluster.
+//! Each group is reset as a whole.
 
 use quorate_domain::alarm::NoticeCode;
 use quorate_domain::lease::HolderLease;
@@ -13,68 +14,67 @@ use quorate_types::{BootTime, Epoch, GuardId, Lsn};
 use crate::driver::Seen;
 use crate::hooks::Role;
 
-/// Problems of a server that runs, by what they concern.
+/// Keys of the problems that are cleared when the server exits.
 pub(super) const OF_LIFE: &[&str] = &["handover", "lease", "maintenance", "settings"];
 
-/// The PostgreSQL that runs, until it is proven that nothing of it is left. Where it leads, it does so
-/// for one epoch, which ends with it.
+/// State of the running PostgreSQL, kept until all its processes are proven to have exited. A
+/// primary serves one epoch, which ends with it.
 #[derive(Default)]
 pub(super) struct Life {
     pub guard: Option<GuardId>,
     pub fencing: Fencing,
-    /// Whether it was ever seen to answer.
+    /// Whether the server has ever responded.
     pub was_ready: bool,
-    /// What it was last seen to be.
+    /// Last observed status.
     pub seen: Option<Seen>,
-    /// How it serves its clients.
+    /// Whether and how the server accepts clients.
     pub service: Service,
-    /// What it runs with of the specification.
+    /// Status of the cluster's settings on this server.
     pub settings: SettingsReport,
-    /// Slots of clients that it has.
+    /// Replication slots that belong to clients.
     pub slots: Vec<ClientSlot>,
     /// On a primary: the first few unlogged tables.
     pub unlogged_tables: Vec<String>,
     /// Why the standby must restart at once: it cannot stream with the binaries that it runs.
     pub restart_due: Option<String>,
-    /// Whether the primary has to be given up.
+    /// Whether the primary hangs and must be demoted.
     pub hung: bool,
     /// The epoch that the renewer claims.
     pub claim: Option<(Epoch, GuardId)>,
     pub lease: Option<HolderLease>,
-    /// Whether its peers keep the lease.
+    /// Whether the lease is being extended by failsafe.
     pub kept: bool,
-    /// The epoch whose lease a controller refused: peers do not keep that.
+    /// Epoch whose lease a controller refused. Failsafe does not extend that lease.
     pub refused: Option<Epoch>,
-    /// Where each epoch begins, once promoted.
+    /// Start LSN of each epoch, once promoted.
     pub lineage: Option<Lineage>,
-    /// The epoch that ends with it, and whether by itself.
+    /// Epoch that ends with this server, and whether the server exited on its own.
     pub ending: Option<(Epoch, bool)>,
 }
 
-/// What was found out about the data that is there, beside what its record says. It ends once other
-/// data is to be there.
+/// Findings about the current data that are not in the member record. Reset when the data is to be
+/// replaced.
 #[derive(Default)]
 pub(super) struct Symptoms {
-    /// Whether it needs nothing more of what it was copied from.
+    /// Whether the data needs nothing more from the source it was cloned from.
     pub consistent: bool,
     pub rewind_failed: bool,
     pub source_lacks_wal: bool,
-    /// The newest position that it was seen to have flushed. The record has it only once a minute.
+    /// Highest observed flush LSN. The record is updated only once a minute.
     pub flushed: Option<Reached>,
-    /// How often in a row it was found to have turned to a timeline that is not agreed.
+    /// Consecutive times that the server was found on a timeline that was not granted.
     pub astray: u32,
-    /// How often in a row PostgreSQL ended before it was ready, and when it first did.
+    /// Consecutive failed starts, and the time of the first.
     pub startup_deaths: u32,
     pub dying_since: BootTime,
-    /// Whether that is to blame on the data.
+    /// Whether the data caused the failed starts.
     pub unstartable: bool,
-    /// Why it is not to be trusted, where it has WAL that nobody was granted to write, and as what that
-    /// is told.
+    /// Notice code and reason for distrusting the data, if it has WAL written without a grant.
     pub distrusted: Option<(Option<NoticeCode>, String)>,
 }
 
 impl Symptoms {
-    /// Notes that PostgreSQL has ended by itself, and whether that was before it was ready.
+    /// Records that PostgreSQL exited on its own, and whether that was before it became ready.
     pub fn note_end(&mut self, unready: bool, now: BootTime) {
         if self.startup_deaths == 0 {
             self.dying_since = now;
@@ -83,27 +83,28 @@ impl Symptoms {
     }
 }
 
-/// What is known by the numbers of epochs and operations. A cluster that is made anew counts from the
-/// beginning.
+/// State keyed by epoch or operation ID. Both restart from the beginning when a cluster is
+/// recreated.
 #[derive(Default)]
 pub(super) struct Past {
-    /// How the last epoch that ended here ended, as hooks are told it.
+    /// Role with which the last epoch ended here, as reported to hooks.
     pub role_ended: Option<(Role, Epoch)>,
-    /// Whether it ended by itself.
+    /// Whether that primary exited on its own.
     pub crashed: bool,
-    /// Whether the hook after the bootstrap was begun in this run of the agent, and has succeeded.
+    /// Whether the `after_bootstrap` hook was started in this run of the agent, and whether it
+    /// succeeded.
     pub bootstrap_hook_ran: bool,
     pub bootstrap_hook_done: bool,
-    /// The epoch before whose promotion the operator's program has run.
+    /// Epoch for which the `before_promotion` hook has run.
     pub hooked: Option<Epoch>,
-    /// How far a primary was when it last said so, and in which epoch.
+    /// Epoch and end of WAL last reported by a primary.
     pub primary_end: Option<(Epoch, Lsn)>,
-    /// What became of the last reload that the operator asked for.
+    /// Result of the last reload that the operator requested.
     pub reloaded: Option<Reloaded>,
     /// The last reinitialization for which every source failed.
     pub abandoned_copy: Option<AbandonedCopy>,
-    /// What was found of data that was restored for the last operation by which it is to take over.
+    /// Status of the restored data for the last in-place restore.
     pub restored: Option<Restored>,
-    /// The operation by which the operator accepts loss, and since when it is known.
+    /// Operation with which the operator accepts data loss, and when the agent learned of it.
     pub word: Option<(u64, BootTime)>,
 }

@@ -1,7 +1,6 @@
-//! Finds out whether the primary that the member follows is gone.
+//! Probes the host of the primary that this member follows, to detect that it is gone.
 //!
-//! A task of its own: it only knocks at the primary's machine. What follows from the answers is
-//! `domain::lookout`'s to say, and the leader's.
+//! This task only makes the TCP probes. `domain::lookout` and the leader evaluate the results.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,9 +16,9 @@ use quorate_types::Epoch;
 use crate::driver::Database;
 use crate::shared::Shared;
 
-/// How often is looked whether the member follows a primary, where that is to be looked after.
+/// Interval between checks for a primary to probe, while probing is enabled.
 const IDLE: Duration = Duration::from_millis(500);
-/// How long is waited at least between two knocks.
+/// Minimum delay between two probes.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 
 pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
@@ -28,7 +27,7 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
 ) {
     let mut news = shared.known.watch();
     loop {
-        // Marked as seen before it is looked at, so that nothing is missed.
+        // Mark the state as seen before reading it, so that no change is missed.
         drop(news.borrow_and_update());
         if !is_wanted(&shared) {
             news.another().await;
@@ -47,7 +46,7 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
             before != lookout.is_gone(epoch, false)
         };
         if knock != Knock::Answered {
-            // The stream has perhaps ended, too.
+            // Streaming may have stopped too.
             shared.look.notify_one();
         }
         if changed {
@@ -58,13 +57,13 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
     }
 }
 
-/// Whether anybody wants to know if the primary is gone.
+/// Checks whether early failover is enabled and supported by all nodes.
 fn is_wanted<D: Database, C: Clock>(shared: &Shared<D, C>) -> bool {
     let chosen = shared.state().is_some_and(|state| state.spec.early_takeover);
     chosen && shared.known.get().level >= Level::SECOND
 }
 
-/// The epoch that the member follows, and where the agent of its primary listens.
+/// Returns the epoch that the member follows, and the address of its primary's agent.
 fn primary<D: Database, C: Clock>(shared: &Shared<D, C>) -> Option<(Epoch, String)> {
     let state = shared.state()?;
     let tenure = state.open_tenure()?;

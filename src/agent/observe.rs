@@ -1,4 +1,4 @@
-//! Asks PostgreSQL what it is.
+//! Observer task: polls PostgreSQL for its role and replication status.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,9 +11,8 @@ use quorate_host::runtime::{self, Runtime};
 use crate::driver::{Database, Seen};
 use crate::shared::{Inner, Shared};
 
-/// How often a member that is on its way somewhere is asked.
+/// Polling interval while the member is in transition.
 const FAST: Duration = Duration::from_millis(100);
-/// How long an answer may take.
 const ANSWER: Duration = Duration::from_secs(2);
 
 pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<Shared<D, C>>) {
@@ -39,7 +38,7 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<Shared<D
                 let changed = {
                     let inner = &mut *shared.lock();
                     if inner.life.guard != guard {
-                        // An answer of a life that is over.
+                        // The response is from a server that has since exited.
                         continue;
                     }
                     inner.take_in(seen, was_standby)
@@ -61,7 +60,7 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<Shared<D
                 runtime::first_of(vec![Box::pin(pause), Box::pin(shared.look.notified())]).await;
             }
             Ok(Err(_)) | Err(_) => {
-                // Unknown is not absent: what was seen last is kept out of the next report.
+                // The status is unknown now, so keep the stale one out of the next report.
                 shared.lock().life.seen = None;
                 RT::sleep(FAST).await;
             }
@@ -70,16 +69,15 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<Shared<D
 }
 
 impl Inner {
-    /// Takes in what the server that runs was seen to be. Returns whether that is something else than
-    /// before.
+    /// Stores the observed server status. Returns whether it has changed significantly.
     fn take_in(&mut self, seen: Seen, was_standby: bool) -> bool {
         self.life.was_ready |= !matches!(seen, Seen::Starting);
-        // A standby answers once it is consistent.
+        // A standby responds only once it is consistent.
         self.symptoms.consistent |= self.life.was_ready;
         match &seen {
             Seen::Starting => {}
             Seen::Standby { primary_end, streaming, lacks_wal, .. } => {
-                // A timeline that nobody was granted says nothing of any primary.
+                // A timeline that was never granted says nothing about any primary.
                 if let (Some(end), Some(timeline), Process::Following { epoch, .. }) =
                     (primary_end, streaming, &self.process)
                     && *epoch == timeline.epoch()
@@ -98,7 +96,7 @@ impl Inner {
                     None => _ = self.problems.remove("settings"),
                 }
                 if let (Some(_), Process::Primary { confirmed, .. }) = (drift, &mut self.process) {
-                    // Written, reloaded, and confirmed by a barrier once more.
+                    // The settings must be written, reloaded and confirmed by a barrier again.
                     *confirmed = None;
                 }
             }
@@ -109,7 +107,7 @@ impl Inner {
     }
 }
 
-/// What of it is news.
+/// Returns the parts of a status whose change triggers a report.
 fn kind(seen: &Seen) -> (u8, usize) {
     match seen {
         Seen::Starting => (0, 0),
@@ -122,7 +120,7 @@ fn is_standby(process: &Process) -> bool {
     matches!(process, Process::Sealed { .. } | Process::Following { .. })
 }
 
-/// Whether nothing is about to change.
+/// Checks whether the member is in a steady state.
 fn settled<D: Database, C: Clock>(shared: &Shared<D, C>, seen: &Seen) -> bool {
     let inner = shared.lock();
     match (&inner.process, seen) {

@@ -1,4 +1,4 @@
-//! Keeps the agreed state at hand.
+//! Long-polls the control plane and caches the committed state.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,19 +12,19 @@ use quorate_host::watch;
 use quorate_types::ClusterName;
 use tracing::{debug, warn};
 
-/// How long an answer may wait for news.
+/// Maximum time that the leader holds a poll open while nothing changes.
 const WAIT: Duration = Duration::from_millis(500);
-/// How much longer an answer may take.
+/// Extra time allowed for the reply.
 const GRACE: Duration = Duration::from_millis(400);
-/// Pause after a failed attempt.
+/// Delay after a failed attempt.
 const PAUSE: Duration = Duration::from_millis(25);
 
 /// Interval and timeout of attempts to reach controllers that did not answer.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The newest agreed state that this node has heard of. It never goes back: an answer from a
-/// leader that was deposed, or from one that has not caught up, has a lower index; one from a
-/// control plane that was replaced a lower generation, whatever its index.
+/// The newest committed state that this node has received. It never regresses: a reply from a
+/// deposed or lagging leader has a lower index, and one from a replaced control plane has a lower
+/// generation, whatever its index.
 #[derive(Clone)]
 pub(super) struct Known(Arc<watch::Sender<Arc<Snapshot>>>);
 
@@ -41,7 +41,7 @@ impl Known {
         self.0.borrow().clone()
     }
 
-    /// Nothing of a generation below this one is taken in any more.
+    /// Rejects all state from generations below this one from now on.
     pub fn raise(&self, generation: Generation) {
         self.0.send_if_modified(|held| {
             let higher = generation > held.generation;
@@ -57,7 +57,7 @@ impl Known {
             let (new, old) = ((snapshot.generation, snapshot.index), (held.generation, held.index));
             let newer = new > old;
             if new == old {
-                // No news but of presence, which wakes nobody.
+                // Only presence has changed, which wakes no subscriber.
                 snapshot.clusters.clone_from(&held.clusters);
                 snapshot.removed.clone_from(&held.removed);
                 snapshot.former.clone_from(&held.former);
@@ -82,7 +82,7 @@ pub(super) async fn run<RT: Runtime, T: Transport>(
     clusters: Vec<ClusterName>,
     known: Known,
 ) {
-    // What is refused is said once, not with every attempt.
+    // Log a refusal once, not on every attempt.
     let mut said = None;
     loop {
         let (held, wait) = (known.get(), client.crowd().poll_wait(WAIT));
@@ -106,7 +106,7 @@ pub(super) async fn run<RT: Runtime, T: Transport>(
                     RT::sleep(PAUSE).await;
                     continue;
                 }
-                // Only who is obeyed tells whom to ask.
+                // Accept the list of controllers only from the current generation.
                 client.learn(reply.controllers, (reply.generation, reply.index));
                 let clusters = reply.clusters.into_iter().map(|(k, v)| (k, Arc::new(v))).collect();
                 let access = reply.access.map_or_else(|| held.access.clone(), Arc::new);

@@ -45,7 +45,7 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<Shared<D
     .await;
 }
 
-/// A server that answers, as an open primary or as a standby that follows one.
+/// A responding server that is a writable primary or a standby that follows one.
 struct Server {
     guard: GuardId,
     is_standby: bool,
@@ -129,7 +129,7 @@ async fn watch_installation<RT: Runtime, D: Database, C: Clock>(
     }
 }
 
-/// The alarm about replaced files, if a restart would help.
+/// Returns the alarm about replaced files, if a restart would help.
 fn replaced_alarm(found: &Installation) -> Option<Alarm> {
     if found.replaced.is_empty() || found.defect.is_some() {
         return None;
@@ -185,7 +185,7 @@ async fn run_checks<RT: Runtime, D: Database, C: Clock>(
     }
 }
 
-/// One check for each running peer that may be primary after a failover.
+/// Returns one check for each running peer that may be primary after a failover.
 fn replication_checks<D: Database, C: Clock>(
     shared: &Shared<D, C>,
     state: &ClusterState,

@@ -1,7 +1,7 @@
 //! Renews the leases of all members of the node.
 //!
-//! The time is read before a renewal is sent, and the lease that its acknowledgement gives is
-//! counted from there. A lease counts only once the guard has armed the kernel's timer with it.
+//! The clock is read before a renewal is sent, and the acknowledged lease counts from that time. A
+//! lease is valid only once the guard has armed the kernel timer with it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,13 +20,13 @@ use crate::driver::Database;
 use crate::poll::Known;
 use crate::shared::Shared;
 
-/// Time after which the next controller is asked as well. The first request stays open.
+/// Delay after which the next controller is tried as well. The first request stays open.
 const ATTEMPT: Duration = Duration::from_millis(400);
 /// Bounds the number of open requests with very long leases.
 const TIMEOUT_MAX: Duration = Duration::from_secs(10);
-/// Pause after a failed attempt.
+/// Delay after a failed attempt.
 const PAUSE: Duration = Duration::from_millis(20);
-/// How long the guard may take to move its timer.
+/// Timeout for the guard to arm its timer.
 const ARM: Duration = Duration::from_millis(200);
 
 pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
@@ -43,7 +43,7 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
         Pipeline::new(&client, Method::Renew, ATTEMPT);
     loop {
         let claims = claims(&members, &known);
-        // A new claim does not wait for its turn: its holder cannot promote before it is renewed.
+        // Renew a new claim at once: its holder cannot promote before the first renewal.
         let fresh = claims.iter().any(|c| !held.contains(c));
         held.clone_from(&claims);
         let now = clock.now();
@@ -82,7 +82,7 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
         let Some(Completed { key: claimed, sent, is_newest, result }) = completed else { continue };
         match result {
             Ok(reply) if reply.generation.or_first() < known.get().generation => {
-                // Its control plane was replaced, perhaps while the answer was on its way.
+                // The control plane was replaced, perhaps while the reply was in flight.
                 warn!(
                     generation = %reply.generation,
                     "a lease of an older generation of the control plane is refused"
@@ -107,7 +107,7 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
                 }
             }
             Err(failure) => {
-                // At once, at the next controller: the lease has to outlive a Raft election.
+                // Retry at once with the next controller: the lease has to outlive a Raft election.
                 debug!(%failure, "a renewal failed");
                 due = clock.now().plus(client.crowd_in_vain().renew_again(PAUSE));
             }
@@ -129,12 +129,13 @@ fn schedule<D: Database, C: Clock>(
     (interval, timeout.min(TIMEOUT_MAX))
 }
 
-/// The agreed times, never those of this node's file: the leader counts by the agreed ones.
+/// Returns the committed lease timing. The node's own file is never used, because the leader counts
+/// by the committed values.
 fn timing<D: Database, C: Clock>(known: &Known, member: &Shared<D, C>) -> Option<Timing> {
     known.get().clusters.get(&member.member.cluster).map(|c| c.spec.timing)
 }
 
-/// Whose claim it is, with the agreed times of its cluster.
+/// Returns the member that holds a claim, with its cluster's committed timing.
 fn claimant<'a, D: Database, C: Clock>(
     members: &'a [Arc<Shared<D, C>>],
     known: &Known,
@@ -146,13 +147,13 @@ fn claimant<'a, D: Database, C: Clock>(
     Some((member, timing(known, member)?))
 }
 
-/// What is to be renewed. Nothing before the agreed times are known.
+/// Returns the claims to renew. There are none until the committed timing is known.
 fn claims<D: Database, C: Clock>(members: &[Arc<Shared<D, C>>], known: &Known) -> Vec<Claim> {
     let claim = |member: &Arc<Shared<D, C>>| {
         timing(known, member)?;
         let (epoch, guard) = {
             let inner = member.lock();
-            // A generation is obeyed once that is on disk.
+            // A generation takes effect only once it is recorded on disk.
             inner
                 .life
                 .claim
@@ -169,7 +170,7 @@ fn claims<D: Database, C: Clock>(members: &[Arc<Shared<D, C>>], known: &Known) -
     members.iter().filter_map(claim).collect()
 }
 
-/// Moves the kernel's timer: only then does a lease count.
+/// Arms the kernel timer. A lease is valid only after this succeeds.
 pub(super) async fn arm<RT: Runtime, D: Database, C: Clock>(
     member: &Shared<D, C>,
     guard: &GuardId,
@@ -199,7 +200,7 @@ pub(super) async fn take_answer<RT: Runtime, D: Database, C: Clock>(
                 Ok(()) => {
                     let first = {
                         let life = &mut member.lock().life;
-                        // Peers keep it no longer.
+                        // Failsafe mode ends.
                         life.kept = false;
                         let first = life.lease.is_none_or(|l| l.epoch != claim.epoch);
                         life.lease = Some(life.lease.map_or(lease, |older| older.extend(lease)));
@@ -211,8 +212,8 @@ pub(super) async fn take_answer<RT: Runtime, D: Database, C: Clock>(
                     }
                 }
                 Err(error) => {
-                    // Acknowledged all the same: peers need not keep it. The guard may have been
-                    // given a later deadline by their promises.
+                    // The lease was still acknowledged, so failsafe mode ends. The peers' promises
+                    // may have given the guard a later deadline.
                     member.lock().life.kept = false;
                     warn!(member = %claim.member, %error, "the guard did not take the lease");
                     member.wake.notify_one();
@@ -222,7 +223,7 @@ pub(super) async fn take_answer<RT: Runtime, D: Database, C: Clock>(
         Renewal::Refused { why } => {
             warn!(member = %claim.member, epoch = %claim.epoch, %why, "the lease was refused");
             {
-                // Not silence: from here on peers do not keep it either.
+                // A refusal is not a timeout: failsafe must not extend this lease either.
                 let life = &mut member.lock().life;
                 (life.refused, life.kept) = (life.refused.max(Some(claim.epoch)), false);
             }

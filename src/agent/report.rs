@@ -1,4 +1,4 @@
-//! Tells the leader what the member is: at once when it changes, and from time to time.
+//! Reports the member's status to the leader, periodically and on every change.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,9 +15,9 @@ use crate::shared::Shared;
 
 /// Time after which the next controller gets a newer report. The first request stays open.
 const ATTEMPT: Duration = Duration::from_millis(500);
-/// How long a request stays open.
+/// Time that a request stays open.
 const TIMEOUT: Duration = Duration::from_secs(4);
-/// Pause after a failed attempt.
+/// Delay after a failed attempt.
 const PAUSE: Duration = Duration::from_millis(50);
 
 pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
@@ -44,7 +44,7 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
             true => client.crowd().again(shared.options.report_every),
             false => client.crowd_in_vain().again(PAUSE),
         };
-        // What a promise keeps it from saying is said as soon as that has lapsed.
+        // Report a withheld seal as soon as the failsafe promise expires.
         let wait = shared.silent_for().map_or(wait, |silent| wait.min(silent));
         if delivered {
             runtime::first_of(vec![Box::pin(shared.news.notified()), Box::pin(RT::sleep(wait))])

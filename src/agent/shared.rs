@@ -1,4 +1,4 @@
-//! What the tasks of one member share.
+//! State shared by the tasks of one member, and the reports built from it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -31,32 +31,32 @@ use crate::life::{Life, OF_LIFE, Past, Symptoms};
 use crate::poll::Known;
 use crate::{Member, Options};
 
-/// One member, as its tasks see it.
+/// Context shared by the tasks of one member.
 pub(super) struct Shared<D, C> {
     pub member: Member,
     pub options: Options,
     pub database: Arc<D>,
     pub tree: watch::Receiver<Tree>,
-    /// The newest agreed state that the node has heard of.
+    /// The newest committed state that the node has received.
     pub known: Known,
     pub clock: Arc<C>,
     inner: Mutex<Inner>,
     /// Wakes the worker.
     pub wake: Notify,
-    /// Wakes who sends the catalogue of settings.
+    /// Wakes the task that sends the settings catalog.
     pub catalogue_wanted: Notify,
     /// Wakes the reporter.
     pub news: Notify,
     /// Wakes the renewer of the node.
     pub claims: Notify,
-    /// Wakes the survey.
+    /// Wakes the disk scanner.
     pub survey: Notify,
     /// Wakes the observer.
     pub look: Notify,
 }
 
-/// The state of one member. Only the worker changes the record, and the process, but for what a
-/// primary has confirmed: whoever sees that it is not so any more takes it back.
+/// Mutable state of one member. Only the worker changes the record and the process state. The
+/// exception is a primary's confirmation, which any task clears when it finds it invalid.
 pub(super) struct Inner {
     pub record: MemberRecord,
     pub data: Data,
@@ -64,34 +64,34 @@ pub(super) struct Inner {
     pub process: Process,
     pub life: Life,
     pub past: Past,
-    /// For how long it takes no part in a grant.
+    /// Period during which the member takes no part in a grant.
     pub abstention: Abstention,
-    /// The member that it should stream from instead of the primary.
+    /// The standby to stream from instead of the primary, if any.
     pub upstream: cascade::Watch,
-    /// Whether the primary that it follows is there.
+    /// Results of probing the primary's host.
     pub lookout: Lookout,
-    /// Set while it cannot connect to the primary.
+    /// Set while the member cannot connect to the primary.
     pub blocked: Option<BlockedReplication>,
-    /// What a long action says of itself.
+    /// Condition reported during a long-running action.
     pub busy: Option<Condition>,
-    /// What is wrong, by what it concerns.
+    /// Current problems, by topic.
     pub problems: BTreeMap<&'static str, String>,
-    /// Alarms that hold, by what tells them apart.
+    /// Active alarms, by code and subject.
     pub alarms: BTreeMap<(AlarmCode, String), Alarm>,
-    /// The newest things that happened.
+    /// Most recent notices.
     pub notices: VecDeque<Notice>,
-    /// How many things have happened in this run of the agent.
+    /// Number of notices in this run of the agent.
     pub noticed: u64,
-    /// Room on the file systems.
+    /// Space on the file systems.
     pub disks: Disks,
-    /// Data directories kept aside.
+    /// Set-aside data directories.
     pub aside: Vec<Aside>,
-    /// Whether PostgreSQL ended with the words that there was no room.
+    /// Whether PostgreSQL exited with a disk-full error.
     pub no_space_said: bool,
-    /// Which run of the agent this is, and how many reports it has made.
+    /// ID of this run of the agent, and the number of reports made in it.
     pub run: u64,
     pub reports: u64,
-    /// Whether the record was read: nothing is reported before.
+    /// Whether the record has been loaded. Nothing is reported before that.
     pub loaded: bool,
 }
 
@@ -145,19 +145,19 @@ impl<D: Database, C: Clock> Shared<D, C> {
         }
     }
 
-    /// Held for a few assignments only, never across an await.
+    /// Locks the state. Hold the lock for a few assignments only, never across an await.
     pub fn lock(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes the state, and lets the leader know.
+    /// Changes the state and triggers a report to the leader.
     pub fn update<R>(&self, change: impl FnOnce(&mut Inner) -> R) -> R {
         let result = change(&mut self.lock());
         self.news.notify_one();
         result
     }
 
-    /// Changes the state, and lets the leader know where that changed something.
+    /// Changes the state, and triggers a report if `change` returns `Some`.
     pub fn update_if<R>(&self, change: impl FnOnce(&mut Inner) -> Option<R>) {
         let changed = change(&mut self.lock()).is_some();
         if changed {
@@ -165,7 +165,7 @@ impl<D: Database, C: Clock> Shared<D, C> {
         }
     }
 
-    /// Says that something is wrong, or is so no more.
+    /// Sets or clears the problem for a topic.
     pub fn problem(&self, concern: &'static str, text: Option<String>) {
         let changed = {
             let mut inner = self.lock();
@@ -200,7 +200,7 @@ impl<D: Database, C: Clock> Shared<D, C> {
         }
     }
 
-    /// Makes the alarms of these kinds be exactly `wanted`.
+    /// Replaces all alarms with these codes by `wanted`.
     pub fn set_alarms(&self, codes: &[AlarmCode], wanted: Vec<Alarm>) {
         let gone: Vec<(AlarmCode, String)> = {
             let inner = self.lock();
@@ -222,7 +222,7 @@ impl<D: Database, C: Clock> Shared<D, C> {
         }
     }
 
-    /// Tells of something that happened once.
+    /// Records a one-time event.
     pub fn notice(&self, code: NoticeCode, text: impl Into<String>) {
         let text = text.into();
         tracing::info!(member = %self.member.name, notice = code.name(), %text, "notice");
@@ -238,12 +238,12 @@ impl<D: Database, C: Clock> Shared<D, C> {
         self.news.notify_one();
     }
 
-    /// The newest agreed state of its cluster that it knows.
+    /// Returns the newest known committed state of the member's cluster.
     pub fn state(&self) -> Option<Arc<ClusterState>> {
         self.known.get().clusters.get(&self.member.cluster).cloned()
     }
 
-    /// What the worker decides on.
+    /// Returns the local state on which the worker bases its decisions.
     pub fn local(&self) -> Local {
         let state = self.state();
         let inner = self.lock();
@@ -263,7 +263,8 @@ impl<D: Database, C: Clock> Shared<D, C> {
         }
     }
 
-    /// How long a promise still keeps it from saying where its log ends, where it has that to say.
+    /// Returns how long a failsafe promise still keeps a sealed member from reporting its end of
+    /// WAL.
     pub fn silent_for(&self) -> Option<Duration> {
         let (state, now) = (self.state()?, self.clock.now());
         let inner = self.lock();
@@ -272,21 +273,22 @@ impl<D: Database, C: Clock> Shared<D, C> {
         (sealed && !left.is_zero()).then_some(left)
     }
 
-    /// What the leader is told.
+    /// Builds the report for the leader.
     pub fn report(&self) -> Option<(Report, Generation)> {
         let (state, now) = (self.state(), self.clock.now());
-        // Who leads may be of an older version.
+        // The leader may run an older version.
         let level = self.known.get().level;
         let mut inner = self.lock();
-        // A promise that was given since is seen here, since it ends after `now`.
+        // A promise given since `now` was read is seen here, because it expires after `now`.
         let takes_part = now >= inner.abstention.until(state.as_deref());
         inner.reports += 1;
-        // Under one lock: what was done before a generation was obeyed says nothing to it.
+        // Read under the same lock: actions from before a generation took effect must not be
+        // reported to it.
         let generation = inner.record.generation;
         inner.loaded.then(|| (self.describe(&inner, takes_part, level), generation))
     }
 
-    /// What the node itself shows of it; `None` before its record was read.
+    /// Returns the member's status for local display, or `None` before its record is loaded.
     pub fn own(&self) -> Option<Own> {
         let inner = self.lock();
         let open = match &inner.process {
@@ -308,8 +310,8 @@ impl<D: Database, C: Clock> Shared<D, C> {
         })
     }
 
-    /// A member that follows another data centre never counts as one without data: a cluster would be made
-    /// beside the one that it follows.
+    /// Returns the data state to report. A member of a standby cluster never counts as empty, or a
+    /// new cluster would be initialized next to the one that it follows.
     fn reported_data(&self, inner: &Inner) -> Data {
         let awaits = |cluster: &ClusterState| cluster.phase == Phase::AwaitingMembers;
         match inner.own_data() {
@@ -367,7 +369,7 @@ impl<D: Database, C: Clock> Shared<D, C> {
 }
 
 impl Inner {
-    /// A directory that is being made or replaced is not data yet.
+    /// Returns the data state. A directory that is being created or replaced is not valid data yet.
     fn own_data(&self) -> Data {
         match (self.record.data, &self.data) {
             (DataMark::Intact | DataMark::Copied { .. } | DataMark::Foreign, data) => data.clone(),
@@ -376,16 +378,16 @@ impl Inner {
         }
     }
 
-    /// What is known of restored data that is to take over.
+    /// Returns the status of restored data that is to replace the member's.
     fn restored(&self) -> Option<Restored> {
         let known = self.past.restored.as_ref();
         let Some(own) = self.record.restored() else { return known.cloned() };
-        // What went wrong is known to this run alone.
+        // A failure is known only to this run of the agent.
         let failed = |k: &&Restored| k.operation == own.operation && !k.problem.is_empty();
         Some(known.filter(failed).cloned().unwrap_or(own))
     }
 
-    /// How far a standby is that is to be sealed, and does not rest yet.
+    /// Returns the replay LSN of a standby that is being sealed and is still replaying.
     fn replaying(&self) -> Option<Lsn> {
         match (&self.process, &self.life.seen) {
             (
@@ -396,7 +398,8 @@ impl Inner {
         }
     }
 
-    /// Without taking part, where its log ends is not said: that is the evidence of a grant.
+    /// Returns the member's condition. An abstaining member withholds its end of WAL, which is the
+    /// evidence for a grant.
     fn condition(&self, takes_part: bool) -> Condition {
         if let Some(busy) = &self.busy {
             return busy.clone();
@@ -458,12 +461,13 @@ impl Inner {
         }
     }
 
-    /// The standby that it follows at this address, where that is not the primary.
+    /// Returns the upstream standby at this address, unless the address is the primary's.
     pub fn upstream_at(&self, address: &str) -> Option<&MemberName> {
         self.upstream.upstream().filter(|u| u.address == address).map(|u| &u.member)
     }
 
-    /// Whether it streams from a standby: what that lacks, the primary may have.
+    /// Checks whether the member streams from a standby. The primary may have WAL that the standby
+    /// lacks.
     pub fn is_cascaded(&self) -> bool {
         match &self.process {
             Process::Following { address, .. } => self.upstream_at(address).is_some(),
@@ -471,7 +475,7 @@ impl Inner {
         }
     }
 
-    /// The epoch that runs here as primary, promoted or not.
+    /// Returns the epoch for which this member is primary or is being promoted.
     pub fn primary_epoch(&self) -> Option<Epoch> {
         match &self.process {
             Process::Primary { epoch, .. } => Some(*epoch),
@@ -479,12 +483,13 @@ impl Inner {
         }
     }
 
-    /// The lease of that epoch, also where it has run out.
+    /// Returns the lease of that epoch, even if it has expired.
     pub fn running_lease(&self) -> Option<HolderLease> {
         self.life.lease.filter(|lease| self.primary_epoch() == Some(lease.epoch))
     }
 
-    /// What runs is to end, or has ended `by_itself`: no renewal of its epoch leaves any more.
+    /// Records that the server must exit, or has exited `by_itself`. Its epoch is no longer
+    /// renewed.
     pub fn begin_end(&mut self, by_itself: bool, now: BootTime) {
         if let Some(epoch) = self.primary_epoch() {
             self.life.ending = Some((epoch, by_itself));
@@ -494,7 +499,7 @@ impl Inner {
         self.process = Process::Ending;
     }
 
-    /// Nothing of what ran is left, by proof: what was known of it ends with it.
+    /// Resets the per-server state after all its processes are proven to have exited.
     pub fn end_life(&mut self) {
         if let Some((_, by_itself)) = std::mem::take(&mut self.life).ending {
             self.past.crashed = by_itself;

@@ -1,23 +1,24 @@
-//! The steps of a change of leadership, and of what keeps standbys ready for one: what is asked of
-//! PostgreSQL, and in which order.
+//! Failover and switchover steps, and the steps that keep standbys ready for them: the calls made
+//! to PostgreSQL, and their order.
 //!
-//! Owns that order, on which it rests that no acknowledged write is lost. Behind [`Server`] and
-//! [`Driver`] stands a real PostgreSQL (`agent::database`) or a simulated one, which offer single calls
-//! and know nothing of the order: so the simulator plays these steps themselves, and leaves their
-//! rules out one at a time (`domain::mutant`).
+//! The guarantee that no acknowledged write is lost depends on this order. [`Server`] and
+//! [`Driver`] are implemented by a real PostgreSQL (`agent::database`) and by a simulated one. Both
+//! offer only single calls and know nothing of the order, so the simulator runs these very steps
+//! and can disable their rules one at a time (`domain::mutant`).
 //!
 //! ```text
-//!   seal       a standby takes no more WAL, and its position is final
-//!   promote    names and hold in force, older walsenders ended, the epoch's timeline, and no other
-//!   confirm    every walsender runs with the names (walsenders), enough standbys have this epoch
-//!              (barrier)
-//!   open       the hold on writes is lifted, where all that is still so
-//!   settings   a primary's settings, written and in force
-//!   ready      what the last checkpoint would have to write is written before a stop
-//!   stop       the target has everything, then the server ends in order, or its tree is killed
-//!   slots      between such changes: which slots the other members have here
-//!   source     whether another member can be followed or copied from
-//!   following  why a standby gets no WAL
+//!   seal            a standby receives no more WAL, and its end LSN is final
+//!   promote         apply standby names and the hold on writes, terminate old walsenders,
+//!                   switch to exactly the epoch's timeline
+//!   confirm         every walsender uses the names (walsenders), and enough standbys have
+//!                   flushed WAL of this epoch (barrier)
+//!   open            lift the hold on writes, if all of that still holds
+//!   settings        write a primary's settings and wait for them to take effect
+//!   pre_checkpoint  run checkpoints to shorten the shutdown checkpoint
+//!   stop            the target has all WAL, then the server shuts down or is killed
+//!   slots           maintain the other members' replication slots
+//!   source          check that another member can be followed or cloned
+//!   following       diagnose why a standby receives no WAL
 //! ```
 
 pub mod barrier;
@@ -50,124 +51,124 @@ pub use walsenders::{NAMES_CHANGED, Walsenders};
 
 type Result<T> = std::result::Result<T, Error>;
 
-/// A reading of CLOCK_MONOTONIC, from whatever beginning. It stands still while the machine is
-/// suspended: nobody is given up for a time in which nothing was seen of it.
+/// A reading of CLOCK_MONOTONIC with an arbitrary origin. It stops while the host is suspended, so
+/// time without observations never counts toward a timeout.
 pub type Awake = Duration;
 
-/// A running PostgreSQL, by one call each: what it says, what it does itself, and the histories in its
-/// log. Every call has a deadline of its own. What cannot be asked now is [`Error::NotReady`].
+/// Single operations on a running PostgreSQL: status queries, commands and timeline history files.
+/// Every call has its own timeout. A temporary failure is [`Error::NotReady`].
 pub trait Server: Send {
-    /// How often the startup process of a sealed standby looks for more WAL.
+    /// Interval at which the startup process of a sealed standby polls for WAL.
     const SEALED_RETRY: Duration;
 
-    /// Time on this machine.
+    /// Returns the current time on this host.
     fn now(&self) -> BootTime;
 
-    /// The server's own clock, in microseconds since 1970.
+    /// Returns the server's clock, in microseconds since 1970.
     fn clock_us(&mut self) -> impl Future<Output = Result<i64>> + Send;
 
-    // ---- the session ----
+    // ---- session ----
 
-    /// Whether a session can be had. It can not where all connections are taken, or nobody is let in.
+    /// Checks whether a session can be opened. It cannot if all connections are in use or logins
+    /// are rejected.
     fn lets_in(&mut self) -> impl Future<Output = Result<bool>> + Send;
 
-    /// Ends the session; the next call begins another.
+    /// Closes the session. The next call opens a new one.
     fn leave(&mut self);
 
-    // ---- what it says ----
+    // ---- status ----
 
-    /// Whether it is a standby.
     fn is_in_recovery(&mut self) -> impl Future<Output = Result<bool>> + Send;
 
-    /// What a standby shows of itself.
     fn standby_status(&mut self) -> impl Future<Output = Result<StandbyStatus>> + Send;
 
-    /// What a primary shows of itself.
     fn primary_status(&mut self) -> impl Future<Output = Result<PrimaryStatus>> + Send;
 
-    /// The timeline that a primary writes, exact from the end of recovery on.
+    /// Returns the timeline that a primary writes. Exact from the end of recovery on.
     fn current_timeline(&mut self) -> impl Future<Output = Result<Timeline>> + Send;
 
-    /// When this session's settings were loaded, in microseconds since 1970 on the server's clock.
+    /// Returns when this session loaded its settings, in microseconds since 1970 on the server's
+    /// clock.
     fn loaded_us(&mut self) -> impl Future<Output = Result<i64>> + Send;
 
-    // ---- what it does ----
+    // ---- commands ----
 
-    /// Makes every process read its settings again. It returns before they have.
+    /// Signals every process to reload its settings. Returns before they have.
     fn reload(&mut self) -> impl Future<Output = Result<()>> + Send;
 
-    /// Ends a pause of replay.
+    /// Resumes paused WAL replay.
     fn resume_replay(&mut self) -> impl Future<Output = Result<()>> + Send;
 
-    /// Ends client sessions that can hold replay up: those in a transaction.
+    /// Terminates client sessions that are in a transaction, because they can block replay.
     fn end_transactions(&mut self) -> impl Future<Output = Result<()>> + Send;
 
-    /// Ends client sessions except our own: those begun before `before_us` on the server's clock, or
-    /// all. Returns how many were still there.
+    /// Terminates client sessions other than the agent's: those started before `before_us` on the
+    /// server's clock, or all. Returns how many there were.
     fn end_clients(&mut self, before_us: Option<i64>) -> impl Future<Output = Result<u64>> + Send;
 
-    /// Ends one walsender, if it is there.
+    /// Terminates one walsender, if it exists.
     fn end_walsender(&mut self, pid: i32) -> impl Future<Output = Result<()>> + Send;
 
-    /// Asks for a promotion, and does not wait for it.
+    /// Requests a promotion without waiting for it.
     fn request_promotion(&mut self) -> impl Future<Output = Result<()>> + Send;
 
-    /// Writes a record and flushes it here, waiting for nobody. Returns the position behind it.
+    /// Writes a WAL record and flushes it locally, without waiting for standbys. Returns its end
+    /// LSN.
     fn emit(&mut self) -> impl Future<Output = Result<Lsn>> + Send;
 
-    // ---- the histories in its log ----
+    // ---- timeline history ----
 
-    /// Makes sure that a standby of timeline `own` takes the number `wanted` when it is promoted.
+    /// Ensures that a standby on timeline `own` gets timeline ID `wanted` when it is promoted.
     fn fill_below(
         &mut self,
         own: Timeline,
         wanted: Timeline,
     ) -> impl Future<Output = Result<()>> + Send;
 
-    /// Where each epoch of `timeline` begins; `None` where it has no history.
+    /// Returns the start LSN of each epoch in `timeline`, or `None` if it has no history file.
     fn lineage(
         &mut self,
         timeline: Timeline,
     ) -> impl Future<Output = Result<Option<Lineage>>> + Send;
 }
 
-/// What the driver of a member does for a step beside its server, by one call each.
+/// Single operations that a step needs from the member's driver, other than calls to the server.
 pub trait Driver: Sync {
-    /// How it speaks to the server.
+    /// Connection to the server.
     type Server: Server;
 
-    /// The guard whose process tree runs.
+    /// Returns the guard of the running process tree.
     ///
     /// # Errors
-    /// None does.
+    /// No process tree is running.
     fn guard(&self) -> Result<GuardId>;
 
-    /// The member itself.
+    /// Returns this member's name.
     fn member(&self) -> &MemberName;
 
-    /// The major version of its PostgreSQL.
+    /// Returns PostgreSQL's major version.
     fn major(&self) -> u32;
 
-    /// `synchronous_standby_names` of a synchronous configuration.
+    /// Renders `synchronous_standby_names` for a synchronous configuration.
     fn names(&self, sync: &SyncConfig) -> String;
 
-    /// The name that a member streams under, its private one or its own.
+    /// Returns the private or public name under which a member streams.
     fn name(&self, member: &MemberName, private: bool) -> String;
 
-    /// What is known of the walsenders. It is to be forgotten with the process tree.
+    /// Gives access to the walsender state, which must be reset when the process tree exits.
     fn walsenders<T>(&self, look: impl FnOnce(&mut Walsenders) -> T) -> T;
 
     // ---- settings ----
 
-    /// Writes the settings of a standby that takes WAL from nobody, and has them read. It returns
-    /// before every process has them.
+    /// Writes the settings of a sealed standby and reloads. Returns before every process has them.
     fn write_sealed(
         &self,
         server: &mut Self::Server,
         promise: Epoch,
     ) -> impl Future<Output = Result<()>> + Send;
 
-    /// The same for a primary. `held` is whether it holds writes back.
+    /// Writes the settings of a primary and reloads. `held` is whether writes are on hold. Returns
+    /// before every process has them.
     fn write_primary(
         &self,
         server: &mut Self::Server,
@@ -176,12 +177,14 @@ pub trait Driver: Sync {
         held: bool,
     ) -> impl Future<Output = Result<()>> + Send;
 
-    /// The settings that a new session gets: what the postmaster starts from now on has them as well.
+    /// Returns the settings of a new session. Every process that the postmaster starts from now on
+    /// has them too.
     fn in_force(&self) -> impl Future<Output = Result<InForce>> + Send;
 
-    // ---- the rest ----
+    // ---- other ----
 
-    /// Makes the slot of a member where none serves it. `urgent`: without it there is no primary.
+    /// Creates a member's slot if it has no usable one. `urgent` means that the promotion depends
+    /// on it.
     fn make_slot(
         &self,
         server: &mut Self::Server,
@@ -192,13 +195,15 @@ pub trait Driver: Sync {
     /// Kills the process tree.
     fn kill(&self) -> impl Future<Output = Result<()>> + Send;
 
-    /// Whether a standby that does not come to rest is seen to work. `last` is what it showed last.
+    /// Checks whether a standby that is still replaying makes progress. `last` is its latest
+    /// status.
     fn gets_on(&self, last: &StandbyStatus) -> impl Future<Output = bool> + Send;
 
-    /// The timeline that wrote the last byte before `lsn`.
+    /// Returns the timeline that wrote the last byte before `lsn`.
     fn timeline_at(&self, lsn: Lsn) -> impl Future<Output = Result<Timeline>> + Send;
 
-    /// The evidence, if complete records follow the end of replay, which is on `timeline`. An incomplete last record is none.
+    /// Returns the evidence if complete records follow the end of replay on `timeline`. An
+    /// incomplete last record does not count.
     fn unreadable_wal(
         &self,
         timeline: Timeline,
@@ -206,69 +211,70 @@ pub trait Driver: Sync {
         received: Option<Lsn>,
     ) -> impl Future<Output = Result<Option<String>>> + Send;
 
-    /// Too few standbys confirm: does what they may wait for, beside everything else.
+    /// Starts background work that standbys may be waiting for. Called when too few of them
+    /// acknowledge.
     fn help_standbys(&self);
 
-    /// The newest epoch that was followed with this data, with a record of it or without. Nothing may
-    /// rest on it: it is there for a simulation that shows why.
+    /// Returns the newest epoch followed with this data, whether or not any of its WAL arrived. No
+    /// decision may depend on this: it exists for a simulation that shows why.
     fn followed(&self) -> Epoch {
         Epoch::default()
     }
 }
 
-/// The process tree of a running server, by one call each, as an ordered stop needs it.
+/// Single operations on a running server's process tree, as needed for a clean shutdown.
 pub trait Postmaster: Sync {
-    /// Time on this machine.
+    /// Clock of this host.
     type Clock: Clock + Clone;
-    /// Who writes checkpoints.
+    /// Session that runs checkpoints.
     type Checkpoints: Checkpoints;
 
-    /// The clock of this machine.
     fn clock(&self) -> Self::Clock;
 
-    /// The member itself.
+    /// Returns this member's name.
     fn member(&self) -> &MemberName;
 
-    /// Whether this walsender serves the walreceiver of `member`.
+    /// Checks whether this walsender serves the walreceiver of `member`.
     fn serves(&self, walsender: &Walsender, member: &MemberName) -> bool;
 
-    /// A session of its own for checkpoints.
+    /// Returns a separate session for checkpoints.
     fn checkpoints(&self) -> Self::Checkpoints;
 
-    /// The checkpoints that are written before a stop. To be forgotten with the process tree.
+    /// Gives access to the pre-shutdown checkpoint state, which must be reset when the process tree
+    /// exits.
     fn readying<T>(&self, look: impl FnOnce(&mut Option<Readying>) -> T) -> T;
 
-    /// What a checkpoint needs, at one time: two equal ones mean that nothing was done in between.
+    /// Samples checkpoint progress. Two equal samples mean that no work was done in between.
     fn see_checkpoint(&self) -> impl Future<Output = Sight> + Send;
 
-    /// Whether it was told to end in order, and gets on with it.
+    /// Returns the flag that is set while a clean shutdown is making progress.
     fn stopping(&self) -> &AtomicBool;
 
-    /// Tells it to end in order, without waiting for its clients.
+    /// Requests a fast shutdown, which does not wait for clients.
     fn begin_stop(&self) -> impl Future<Output = Result<()>> + Send;
 
-    /// Waits until it has ended, for so long at most. Returns whether it has.
+    /// Waits up to `wait` for the postmaster to exit. Returns whether it has.
     fn ends_within(&self, wait: Duration) -> impl Future<Output = bool> + Send;
 
-    /// Whether a primary is known to have written its last checkpoint.
+    /// Checks whether a primary is known to have written its shutdown checkpoint.
     fn is_shut_down(&self) -> impl Future<Output = Result<bool>> + Send;
 
-    /// Kills the process tree, and waits until the postmaster has ended.
+    /// Kills the process tree and waits for the postmaster to exit.
     fn kill_and_wait(&self) -> impl Future<Output = Result<()>> + Send;
 }
 
-/// A session that writes checkpoints, and outlives whoever asked for them.
+/// A session that runs checkpoints and outlives the caller that requested them.
 pub trait Checkpoints: Send + 'static {
-    /// Writes one, which may take `patience`. `false` where nobody is let in.
+    /// Runs one checkpoint with a timeout. Returns `false` if no session can be opened.
     fn checkpoint(&mut self, patience: Duration) -> impl Future<Output = Result<bool>> + Send;
 }
 
-/// A step that did not end: whether it was done is not known.
+/// Builds the error for a step that timed out, whose outcome is unknown.
 fn timed_out(what: impl Into<String>, after: Duration) -> Error {
     Error::TimedOut { what: what.into(), seconds: after.as_secs_f64().ceil() as u64 }
 }
 
-/// Refuses a synchronous configuration that this member cannot run with.
+/// Rejects a synchronous configuration that this member cannot run with.
 fn check(driver: &impl Driver, sync: &SyncConfig) -> Result<()> {
     let problem = sync.problem().or_else(|| {
         let own = sync.members.contains(driver.member());

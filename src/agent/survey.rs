@@ -1,7 +1,6 @@
-//! Looks at the file systems of a member: how much room there is, and what is kept aside.
+//! Monitors a member's disk space and the old data directories that were set aside.
 //!
-//! Seldom, more often where room is short. A file system that hangs holds up nothing but the next
-//! look at it.
+//! Scans are infrequent unless space is low. A hanging file system delays only the next scan.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,14 +15,13 @@ use quorate_types::space::{Disks, Level, Space};
 use crate::driver::{Database, Survey};
 use crate::shared::Shared;
 
-/// How often is looked where there is room, and where there is little.
+/// Scan intervals with enough free space and with low space.
 const EVERY: Duration = Duration::from_secs(5);
 const EVERY_SHORT: Duration = Duration::from_secs(1);
-/// How long a look may take.
 const LOOK: Duration = Duration::from_secs(3);
-/// After how many looks in vain what was seen before says nothing any more.
+/// Number of failed scans after which the previous result is discarded.
 const IN_VAIN_MAX: u32 = 3;
-/// The alarms that are raised here.
+/// Alarms that this task owns.
 const ALARMS: &[AlarmCode] = &[
     AlarmCode::SpaceLow,
     AlarmCode::SpaceCritical,
@@ -62,7 +60,7 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<Shared<D
             Box::pin(shared.survey.notified()),
             Box::pin(async {
                 if node.changed().await.is_err() {
-                    // Nobody will tell of the node any more.
+                    // The sender of node alarms is gone.
                     std::future::pending().await
                 }
             }),
@@ -72,13 +70,13 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<Shared<D
     }
 }
 
-/// Unknown is not full, and not empty.
+/// Marks disk usage as unknown, which counts as neither full nor empty.
 fn lost<D: Database, C: Clock>(shared: &Shared<D, C>, why: &str) {
     shared.problem("disks", Some(format!("how much room there is cannot be found out: {why}")));
     shared.lock().disks = Disks::default();
 }
 
-/// Takes in what was found; returns the alarms that hold.
+/// Stores a scan result and returns the active alarms.
 fn take_in<D: Database, C: Clock>(
     shared: &Shared<D, C>,
     survey: Survey,
@@ -95,7 +93,7 @@ fn take_in<D: Database, C: Clock>(
         let mut inner = shared.lock();
         let changed = inner.disks.level() != disks.level() || inner.aside != aside;
         (inner.disks, inner.aside) = (disks, aside);
-        // It runs, so there was room enough for a start.
+        // The server is running, so there was enough space to start.
         inner.no_space_said &= !inner.life.was_ready;
         (inner.no_space_said, changed)
     };
@@ -118,7 +116,7 @@ fn take_in<D: Database, C: Clock>(
         );
         alarms.push(Alarm::about(AlarmCode::SpaceCritical, data_path.clone(), text));
     }
-    // Data that waits for its adoption is not ours yet.
+    // Data that awaits adoption is not managed by Quorate yet.
     let ours = shared.state().is_some_and(|state| state.phase == Phase::Running);
     shared.problem("starters", starters_unclear.filter(|_| ours));
     if ours && !starters.is_empty() {
@@ -134,7 +132,7 @@ fn take_in<D: Database, C: Clock>(
     alarms
 }
 
-/// The alarm of a file system at this level.
+/// Returns the alarm for a file system at this space level.
 fn alarm(path: &str, space: &Space, level: Level, hint: &str) -> Option<Alarm> {
     let (free, total) = (space.free_bytes / MIB, space.total_bytes / MIB);
     let (code, what) = match level {

@@ -1,7 +1,7 @@
-//! Asks the standby that a cascaded member is to stream from whether it can serve it.
+//! Health check of the upstream standby in cascading replication.
 //!
-//! A task of its own: a standby that does not answer holds up no seal. What follows from the answers
-//! is `domain::cascade`'s to say.
+//! It runs as a separate task so that an unresponsive upstream cannot delay a seal.
+//! `domain::cascade` decides how to act on the results.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,11 +19,10 @@ use crate::driver::{Database, Seen};
 use crate::poll::Known;
 use crate::shared::Shared;
 
-/// How often it is looked whether the member streams.
+/// Interval between checks that this member is streaming.
 const LOOK: Duration = Duration::from_millis(500);
-/// How often an upstream is asked.
+/// Interval between queries to the upstream.
 const ASK_EVERY: Duration = Duration::from_secs(3);
-/// How long its answer may take.
 const ANSWER: Duration = Duration::from_secs(3);
 
 pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(
@@ -34,7 +33,7 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(
     let mut why = String::new();
     let mut news = known.watch();
     loop {
-        // Marked as seen before it is looked at, so that nothing is missed.
+        // Mark the snapshot as seen before reading it, so that no update is missed.
         drop(news.borrow_and_update());
         let state = known.get().clusters.get(&shared.member.cluster).cloned();
         let (name, node) = (&shared.member.name, &shared.options.node);
@@ -68,13 +67,13 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(
     }
 }
 
-/// What a member that follows was seen to do.
+/// Observed streaming state of a following standby.
 struct Found {
-    /// A timeline that is newer than the epoch that it follows, taken from its upstream.
+    /// A timeline received from the upstream that is newer than the followed epoch.
     foreign: Option<Timeline>,
 }
 
-/// `None` where it does not follow the duty's epoch now.
+/// Records the streaming state. Returns `None` if the member is not following the duty's epoch.
 fn look<D: Database, C: Clock>(
     shared: &Shared<D, C>,
     duty: &FollowDuty,
@@ -91,7 +90,7 @@ fn look<D: Database, C: Clock>(
     let streaming = match &inner.life.seen {
         Some(Seen::Standby { streaming, .. }) => *streaming,
         Some(Seen::Starting) => None,
-        // It was not seen: nothing is known.
+        // No observation is available.
         _ => return Some(Found { foreign: None }),
     };
     if there {
@@ -101,9 +100,11 @@ fn look<D: Database, C: Clock>(
     Some(Found { foreign })
 }
 
-/// The upstream sends a timeline that is newer than the epoch that it was followed for. Either that
-/// epoch was granted, and this node has not heard of it; then its primary was ended before. Or
-/// somebody promoted the upstream past the control plane; then the primary still leads.
+/// Handles an upstream that sends a timeline newer than the followed epoch.
+///
+/// Either the newer epoch was granted and this node has not learned of it yet; then the old primary
+/// has already stopped. Or the upstream was promoted outside the control plane; then the primary is
+/// still running.
 async fn check_foreign<RT: Runtime, D: Database, C: Clock>(
     shared: &Shared<D, C>,
     duty: &FollowDuty,

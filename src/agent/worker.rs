@@ -1,4 +1,4 @@
-//! Carries out what `domain::reconcile` asks for, one action at a time.
+//! The member's reconciliation loop: executes the actions of `domain::reconcile`, one at a time.
 
 mod adopt;
 mod archive;
@@ -54,41 +54,41 @@ use crate::shared::Shared;
 use course::Course;
 use standby::Stream;
 
-/// How often the worker looks without being woken.
+/// Interval between steps when nothing wakes the worker.
 const TICK: Duration = Duration::from_millis(500);
-/// Pause after PostgreSQL was not ready.
+/// Retry delay when PostgreSQL was not ready.
 const NOT_READY: Duration = Duration::from_millis(15);
-/// First and longest pause after a failure.
+/// Initial and maximum backoff after a failed action.
 const BACKOFF_MIN: Duration = Duration::from_millis(200);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// First and longest time for which no epoch is accepted after the operator's program has declined
-/// a promotion.
+/// Initial and maximum time during which no epoch is accepted after the pre-promotion hook has
+/// declined a promotion.
 const DECLINED_MIN: Duration = Duration::from_secs(2);
 const DECLINED_MAX: Duration = Duration::from_secs(30);
-/// How often slots are looked after.
+/// Interval of periodic maintenance, such as of replication slots.
 const UPKEEP_EVERY: Duration = Duration::from_secs(5);
-/// The epoch of the timeline that `initdb` begins.
+/// Epoch of the timeline that `initdb` creates.
 const FIRST_EPOCH: Epoch = Epoch(1);
-/// How long the last report may take to leave.
+/// Time allowed for sending the last report.
 const FAREWELL: Duration = Duration::from_millis(300);
-/// How often in a row PostgreSQL may end before it was ready, until its data is given up.
+/// Number of consecutive exits during startup before the data directory may be discarded.
 const STARTUP_DEATHS_MAX: u32 = 5;
-/// And for how long.
+/// Minimum duration of those startup failures.
 const STARTUP_TROUBLE: Duration = Duration::from_secs(60);
-/// How long one attempt to seal may take, and all of them until the process tree is killed.
+/// Timeout of one seal attempt, and the time without progress after which the process tree is
+/// killed.
 const SEAL: Duration = Duration::from_secs(10);
 const SEAL_MAX: Duration = Duration::from_secs(5);
-/// After how long without being needed a sealed standby looks for WAL seldom.
+/// Idle time after which a sealed standby polls for WAL less often.
 const REST_AFTER: Duration = Duration::from_secs(10);
-/// How long one registration may take.
 const REGISTER: Duration = Duration::from_secs(4);
-/// How long a quick action of the database may take.
+/// Timeout of short database operations.
 const QUICK: Duration = Duration::from_secs(10);
-/// How long an upstream may take to answer, right before it is followed.
+/// Timeout of the upstream check that runs just before following it.
 const UPSTREAM: Duration = Duration::from_millis(1500);
-/// How long starting, sealing, promoting, or stopping may take.
+/// Timeout of a start, seal, promotion or shutdown.
 const SLOW: Duration = Duration::from_secs(60);
-/// What becomes of a member that was removed.
+/// Message suffix that explains what happens to a removed member.
 const KEPT: &str = "PostgreSQL is stopped, and its data kept";
 
 pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
@@ -119,81 +119,82 @@ struct Worker<RT, T, D, C> {
     client: Client<T>,
     news: watch::Receiver<Arc<Snapshot>>,
     tree: watch::Receiver<Tree>,
-    /// What was registered, once it was.
+    /// The data directory state sent in the last successful registration.
     registered: Option<Data>,
     register_at: BootTime,
     failures: u32,
     running: Running,
-    /// When a standby may be started anew again, where its settings ask for that.
+    /// Earliest time of the next standby restart that a settings change requires.
     restart_at: BootTime,
-    /// How PostgreSQL has ended by itself, and how often.
     ends: judge::Ends,
-    /// The action that is under way, or was last.
+    /// The current or most recent action.
     doing: Option<Action>,
-    /// Standbys that a copy was begun from since the last one that was proven, and when: the next
-    /// is taken from elsewhere.
+    /// Standbys used as a base backup source since the last verified copy, with the time of use.
+    /// The next copy uses another source.
     spent_sources: BTreeMap<MemberName, BootTime>,
     copy_failures: copy_failures::CopyFailures,
-    /// The data that was taken over in this run of the agent, and for which life of the cluster.
+    /// System identifier and cluster incarnation of the data adopted by this agent process.
     adopted: Option<(SystemId, u64)>,
-    /// The leadership that was seen last: its epoch, whether it is closed, and how far it is.
+    /// The last observed tenure: epoch, whether it is closed, and stage.
     tenure: Option<(Epoch, bool, Stage)>,
-    /// Since when.
+    /// Time when the tenure last changed.
     tenure_at: BootTime,
-    /// What was asked of the member at the last step.
+    /// Desired state at the last step.
     wish: Option<Wish>,
-    /// How many promotions in a row the operator's program has declined, and until when none is accepted.
+    /// Number of consecutive promotions that the hook declined, and the time until which no epoch
+    /// is accepted.
     declined: u32,
     accept_at: BootTime,
     /// Whether PostgreSQL failed the last promotion.
     promotion_failed: bool,
-    /// When a catch-up that failed may be tried again.
+    /// Earliest retry of a failed catch-up.
     catch_up_at: BootTime,
-    /// When it is written down again how far the data is, and where parts of it lie.
+    /// Next times to persist the durable LSN and the locations of external directories.
     reached_at: BootTime,
     parts_at: BootTime,
-    /// What the record said before a rewind that was left, until it is known how far that was.
+    /// The record's state before an interrupted rewind, kept until the rewind's progress is known.
     before_rewind: Option<sight::Before>,
     stop: watch::Receiver<bool>,
     runtime: PhantomData<fn() -> RT>,
 }
 
-/// What the worker knows of the server that runs, until nothing of it is left.
+/// Worker state for the running server. Reset when its process tree is gone.
 #[derive(Default)]
 struct Running {
-    /// What was remembered of it, for another agent.
+    /// The run state that was persisted for a restarted agent.
     state: Option<RunState>,
-    /// Whether it is written down where its data lies.
+    /// Whether the data directory's volume identity has been persisted.
     placed: bool,
-    /// The promise that is being sealed for, and since when.
+    /// The seal in progress.
     sealing: Option<Sealing>,
-    /// How the standby is known to stream, and when it may rest once it is sealed.
+    /// The standby's known streaming configuration, and when it may reduce polling once sealed.
     stream: Option<Stream>,
     rest_at: Option<BootTime>,
-    /// When its upkeep is due, and as what it had it last.
+    /// Time of the next maintenance run, and the inputs of the last one.
     upkeep_at: BootTime,
     kept_as: Option<KeptAs>,
 }
 
-/// Whether as a primary, by which revision of the specification, and who else was heard of.
+/// Inputs of a maintenance run: whether the member is primary, the spec revision, and the
+/// reachability of the other members.
 type KeptAs = (bool, u64, Vec<(MemberName, bool)>);
 
-/// An attempt to seal that goes on.
+/// A seal in progress.
 #[derive(Debug, Clone, Copy)]
 struct Sealing {
     promise: Epoch,
-    /// Since when nothing has moved.
+    /// Time of the last progress.
     since: BootTime,
-    /// How far replay was seen to be.
+    /// Last observed replay LSN.
     replay: Lsn,
 }
 
-/// What is asked of a member: where that changes, it is no time to wait any more.
+/// Summary of a member's desired state. Any change ends the current backoff.
 #[derive(Debug, PartialEq)]
 struct Wish {
     generation: Generation,
     tenure: Option<(Epoch, bool, Stage)>,
-    /// The revision of the specification: it may mend what failed.
+    /// Spec revision. A new one may fix the failure.
     revision: Option<u64>,
     desired: Option<Desired>,
 }
@@ -215,13 +216,13 @@ fn tenure_of(state: Option<&Arc<ClusterState>>) -> Option<(Epoch, bool, Stage)> 
     Some((tenure.epoch, tenure.closed.is_some(), tenure.stage))
 }
 
-/// What a step leaves to wait for.
+/// Wait between two steps.
 enum Pause {
-    /// Look again at once.
+    /// Run the next step immediately.
     None,
-    /// Look again after this long, or when something changes.
+    /// Wait this long, or until something changes.
     For(Duration),
-    /// Look again after this long, or when something else is asked of the member.
+    /// Wait this long, or until the desired state changes.
     Firmly(Duration),
 }
 
@@ -281,7 +282,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             Box::pin(stop.another()),
             Box::pin(tree.another()),
             Box::pin(async {
-                // Firmly: deaf to what failed, not to a state that asks for something else.
+                // A backoff ignores wakeups, but not a change of the desired state.
                 loop {
                     news.another().await;
                     let snapshot = news.borrow_and_update().clone();
@@ -358,13 +359,14 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         if let Err(error) = self.offer_data(state, wanted).await {
             tracing::debug!(%error, "the data is not offered yet");
         }
-        // Not in the condition: the lock would be held through the body, which takes it again.
+        // Cloned outside the condition: otherwise the lock would be held through the body, which
+        // locks again.
         let data = self.shared.lock().data.clone();
         let foreign = foreign(state, &data);
         self.shared.problem("foreign", foreign.clone());
         if foreign.is_some() {
             if self.shared.lock().process == Process::Down {
-                // It may be moved away.
+                // The operator may have moved the directory away.
                 self.look_again(wanted).await;
             }
             return Pause::For(TICK);
@@ -395,7 +397,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// Nothing is known of an upstream that was not asked in this epoch.
+    /// Resets the upstream's health state unless it was checked in this epoch.
     fn note_upstream(&self, wanted: &Desired, now: BootTime) {
         let Desired::Follow(duty) = wanted else { return };
         let mut inner = self.shared.lock();
@@ -405,7 +407,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         inner.upstream.ask(duty.epoch, upstream, there, now);
     }
 
-    /// What failed under one leadership says nothing of the next.
+    /// Resets failure state when the tenure changes, because earlier failures no longer apply.
     fn notice_tenure(&mut self, tenure: Option<(Epoch, bool, Stage)>) {
         if tenure == self.tenure {
             return;
@@ -420,7 +422,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         (self.tenure, self.tenure_at) = (tenure, self.shared.clock.now());
     }
 
-    /// Sees whether the process tree has ended by itself.
+    /// Detects an unexpected exit of the process tree.
     fn notice_end(&mut self) {
         let tree = self.tree.borrow_and_update().clone();
         let Tree::Ending { how } = tree else { return };
@@ -433,7 +435,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let unready = !led && !inner.life.was_ready;
         inner.symptoms.note_end(unready, now);
         self.ends.note(how, led);
-        // A tree that the fence or the kernel's timer killed did not crash.
+        // A kill by the fence or the kernel timer is not a crash.
         let leased = inner.running_lease().is_some_and(|l| l.may_write(l.epoch, now));
         let crashed = inner.life.hung || (leased && inner.life.claim.is_some());
         inner.begin_end(crashed, now);
@@ -490,7 +492,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             Action::Accept { epoch } => {
                 let wait = self.accept_at.since(self.shared.clock.now());
                 if !wait.is_zero() {
-                    // Others are tried meanwhile.
+                    // The leader tries other candidates meanwhile.
                     return Pause::For(wait.min(TICK));
                 }
                 self.accept(epoch).await
@@ -521,7 +523,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             }
             Action::ConfirmSync { syncs } => {
                 let outcome = self.confirm_sync(syncs, state).await;
-                // Standbys may need a moment: no failure, and no backoff.
+                // Standbys may need a moment, so this is not a failure and has no backoff.
                 match outcome {
                     Err(Error::TimedOut { .. } | Error::NotReady(_)) => {
                         return Pause::For(NOT_READY);
@@ -598,7 +600,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// Changes the durable record: on disk first, in memory after.
+    /// Updates the member record, first on disk and then in memory.
     async fn record(&self, change: impl FnOnce(&mut MemberRecord)) -> Result<(), Error> {
         let mut record = self.shared.lock().record.clone();
         let before = record.clone();
@@ -612,8 +614,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Ok(())
     }
 
-    /// Begins the record anew, with what `change` makes of it: what was known of other data, or by the
-    /// numbers of another life of the cluster, is void.
+    /// Resets the member record and applies `change`. Discards all state that refers to other data
+    /// or to the epochs of another cluster incarnation.
     async fn begin_anew(
         &self,
         system_id: Option<SystemId>,
@@ -630,7 +632,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Ok(())
     }
 
-    /// Remembers what runs, for an agent that takes it over.
+    /// Persists the run state, so that a restarted agent can reattach.
     async fn remember(&mut self, role: RunRole) -> Result<(), Error> {
         let (guard, ready) = {
             let inner = self.shared.lock();
@@ -643,8 +645,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Ok(())
     }
 
-    /// An agent that takes over what runs has to know that it did answer: else it would take a
-    /// server that hangs for one that starts, for ever.
+    /// Persists that the server has accepted connections. Otherwise a restarted agent would mistake
+    /// a hung server for one that is still starting, indefinitely.
     async fn remember_ready(&mut self) {
         let ready = self.shared.lock().life.was_ready;
         let known = self.running.state.clone().filter(|run| ready && !run.ready);
@@ -660,7 +662,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     }
 }
 
-/// Data of another cluster, which must not be touched.
+/// Returns an error message if the data directory belongs to another cluster. Such data must not be
+/// modified.
 fn foreign(state: &ClusterState, data: &Data) -> Option<String> {
     match (state.system_id, data) {
         (Some(expected), Data::Present { system_id }) if expected != *system_id => Some(format!(

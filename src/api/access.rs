@@ -1,4 +1,4 @@
-//! Keys, and how callers and nodes are let in.
+//! API calls that manage API tokens, authentication and encryption between nodes.
 
 use quorate_domain::access::{AccessAct, AccessCommand, Encryption, Role};
 use quorate_domain::level::Level;
@@ -12,26 +12,27 @@ use crate::operate::{Operations, PROPOSAL_MAX};
 use crate::timer::within;
 use crate::{convert, gate};
 
-/// Why access is not changed, where that is not the agreed state's.
+/// Reason for refusing an access change, other than a rejection by the replicated state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AccessProblem {
-    /// Versions that know no keys would obey everybody, and others would apply less than was agreed on.
+    /// Versions without token support would accept every caller, or apply only part of the
+    /// committed state.
     #[error("a node runs an older version, which does not know this")]
     OldNodes,
-    /// Somebody would be left behind.
+    /// Some nodes would be locked out.
     #[error(
         "these nodes were spoken with in clear text during the last ten minutes, and would be left \
          behind: {}",
         .nodes.join(", ")
     )]
     PlainNodes {
-        /// Which, as the leader knows them.
+        /// The nodes, as the leader knows them.
         nodes: Vec<String>,
     },
 }
 
 impl AccessProblem {
-    /// The rule that it is.
+    /// Returns the rule that identifies this refusal.
     pub fn rule(&self) -> Rule {
         match self {
             Self::OldNodes => rule!("access.all-nodes-new"),
@@ -127,7 +128,7 @@ impl Operations {
     }
 }
 
-/// What nobody can guess.
+/// Returns 32 cryptographically secure random bytes.
 pub(super) fn random() -> Result<[u8; 32], Error> {
     let mut bytes = [0; 32];
     match getrandom::fill(&mut bytes) {

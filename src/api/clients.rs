@@ -1,4 +1,5 @@
-//! The clients of PostgreSQL: what proxies tell the leader of theirs, and what the primary has under way.
+//! Client statistics: the reports that proxies send to the leader, and the oldest transaction on
+//! the primary.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,23 +18,23 @@ use crate::proxy_broker::CommandBroker;
 use crate::request;
 use crate::status::find;
 
-/// A proxy that is silent for so long is forgotten. It tells something every three seconds.
+/// Time after which a proxy that does not report is forgotten. Proxies report every three seconds.
 const SILENCE: Duration = Duration::from_secs(10);
-/// So many proxies are remembered, with so many sessions in each cluster, and texts of so many characters:
-/// whoever may look may also tell something.
+/// Limits on the number of proxies, sessions per cluster, and characters per string. Any caller
+/// with read access can send reports.
 pub(super) const PROXIES_MAX: usize = 500;
 const SESSIONS_MAX: usize = 50;
 const TEXT_MAX: usize = 200;
 /// Maximum number of clusters in one subscription to commands.
 pub(super) const CLUSTERS_MAX: usize = 1000;
-/// Maximum number of entries per user and database that are kept of one proxy process.
+/// Maximum number of per-user, per-database entries kept for one proxy process.
 const USAGE_MAX: usize = 1000;
-/// Maximum number of such entries of all proxies that become metrics.
+/// Maximum number of usage entries of all proxies that are exported as metrics.
 const METRIC_ENTRIES_MAX: usize = 5000;
-/// A proxy may hear of a switchover so much later than the primary.
+/// Allowance for a proxy that learns of a switchover later than the primary.
 const LATER: Duration = Duration::from_millis(200);
 
-/// What proxies have told this node while it led.
+/// Reports that this node received from proxies while it was the leader.
 #[derive(Debug, Default)]
 pub struct Proxies {
     told: Mutex<BTreeMap<(String, u32), Report>>,
@@ -65,7 +66,7 @@ pub(super) struct ProxyProcess {
 }
 
 impl Proxies {
-    /// Takes what a proxy tells.
+    /// Stores a proxy's report.
     fn hear(&self, now: BootTime, report: v1::ReportClientsRequest) {
         let v1::ReportClientsRequest { proxy, accepts_commands, mut usage } = report;
         let mut proxy = proxy.unwrap_or_default();
@@ -87,13 +88,14 @@ impl Proxies {
         self.news.send_replace(());
     }
 
-    /// Changes whenever a proxy tells something.
+    /// Returns a receiver that is notified of every report.
     pub fn news(&self) -> watch::Receiver<()> {
         self.news.subscribe()
     }
 
-    /// The names of those that the primary of `epoch` waits for before it hands over, once it has `waited` so long:
-    /// each until it says that its clients have nothing open there, and no longer than it has asked for.
+    /// Returns the proxies that the primary of `epoch` still waits for before a switchover, after
+    /// it has `waited` this long. Each is awaited until it reports no open transactions there, or
+    /// its drain time expires.
     pub fn awaited(
         &self,
         now: BootTime,
@@ -111,7 +113,7 @@ impl Proxies {
         draining.map(|report| report.proxy.name.clone()).collect()
     }
 
-    /// What those have told that were heard lately, by name.
+    /// Returns the recent reports, ordered by proxy name.
     pub fn heard(&self, now: BootTime) -> Vec<v1::Proxy> {
         let all = self.told.lock().unwrap_or_else(PoisonError::into_inner);
         let lately = all.values().filter(|report| report.is_recent(now));
@@ -166,7 +168,7 @@ pub(super) fn sanitize_cluster(cluster: &mut v1::ProxyCluster) {
 }
 
 impl Operations {
-    /// Takes what a proxy tells.
+    /// Validates and stores a proxy's report.
     pub(super) fn hear(&self, request: v1::ReportClientsRequest) -> Result<(), Error> {
         let view = self.source.view();
         led_here(&view)?;
@@ -188,7 +190,8 @@ impl Operations {
         Ok(v1::ListClientsResponse { clients })
     }
 
-    /// The clients of a cluster: as of now for proxies that answer, and as last reported for the others.
+    /// Returns a cluster's clients: live data from proxies that respond, and the last report of the
+    /// others.
     pub(super) async fn clients_of(&self, name: &ClusterName, state: &ClusterState) -> v1::Clients {
         let summaries = self.proxy_summaries(name).await;
         let view = self.source.view();

@@ -1,7 +1,7 @@
-//! Domain to protobuf: the only place that knows both.
+//! Conversions between domain types and protobuf messages. No other module knows both.
 //!
-//! Owns the meaning of every field of `quorate.v1` that comes from the replicated state or from
-//! observations. Pure: time comes in as a parameter. Imports `pb` and `domain`.
+//! Defines the meaning of every `quorate.v1` field that comes from the replicated state or from
+//! observations. The functions are pure: time is a parameter.
 
 mod access;
 mod connection;
@@ -30,12 +30,12 @@ pub use operation::{find_operation, latest_operation, operations};
 pub use spec::{member_settings, spec, spec_change, spec_from, spec_revision};
 pub use status::{Seen, cluster, standing, summary};
 
-/// Milliseconds of `d`, as far as they fit.
+/// Returns `d` in milliseconds, saturating at `u64::MAX`.
 pub fn millis(d: Duration) -> u64 {
     u64::try_from(d.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// A position as text; empty for the beginning of all, which stands for "not known".
+/// Formats an LSN. LSN 0 means unknown and becomes the empty string.
 fn lsn(position: Lsn) -> String {
     if position == Lsn(0) { String::new() } else { position.to_string() }
 }

@@ -1,4 +1,4 @@
-//! The checks of a live control plane: the leader's, on the state that was agreed on.
+//! Runs the `hactl doctor` checks on the leader, against the committed state.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::convert::diagnosis;
 use crate::error::Error;
 use crate::status::find;
 
-/// What is wrong with the control plane, and with one cluster or with all.
+/// Diagnoses the control plane and one or all clusters.
 pub(super) fn diagnose(
     view: Arc<View>,
     state: &ControlState,
@@ -51,7 +51,8 @@ pub(super) fn diagnose(
     })
 }
 
-/// That a leader is new, and whom it has not heard yet; empty where it has heard everybody.
+/// Returns a note that names the members that a new leader has no report from yet, or an empty
+/// string if all have reported.
 fn unheard(leader: &str, elected: Duration, awaited: &BTreeSet<&MemberName>) -> String {
     if awaited.is_empty() {
         return String::new();
@@ -64,7 +65,7 @@ fn unheard(leader: &str, elected: Duration, awaited: &BTreeSet<&MemberName>) -> 
     )
 }
 
-/// Everything that a cluster is judged by, at one moment.
+/// Snapshot of all inputs of the checks.
 pub(super) struct Examined {
     view: Arc<View>,
     voters: Vec<Voter>,
@@ -94,18 +95,18 @@ impl Examined {
         }
     }
 
-    /// What is wrong with the controllers.
+    /// Returns the findings about the controllers.
     pub(super) fn group(&self) -> Vec<v1::Diagnosis> {
         doctor::group(&self.voters).iter().map(|d| diagnosis("", d)).collect()
     }
 
-    /// What the planner said of a cluster in its last pass.
+    /// Returns the planner's findings for a cluster from its last pass.
     pub(super) fn findings(&self, name: &ClusterName) -> &[Finding] {
         self.view.clusters.get(name).map(|c| c.findings.as_slice()).unwrap_or_default()
     }
 }
 
-/// The address that the agent on `node` has registered, if one of its members reports.
+/// Returns the address that the agent on `node` registered, if one of its members is reporting.
 fn advertised_address(view: &View, node: &str) -> Option<String> {
     view.state.clusters.iter().find_map(|(cluster, state)| {
         let (name, member) =

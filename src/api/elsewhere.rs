@@ -1,4 +1,4 @@
-//! Calls that are about one node, and that any other passes on to it.
+//! Forwards calls that concern a specific node to that node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,21 +17,21 @@ use crate::source::Source;
 use crate::status::find;
 use crate::timer::within;
 
-/// Metadata of a call that was passed on: it goes no further.
+/// Metadata key that marks a forwarded call, which is never forwarded again.
 const PASSED_ON: &str = "quorate-passed-on";
-/// How long the other node has to begin its answer: less than whoever asks this one waits.
+/// Time for the target node to start its response. Shorter than the caller's own timeout.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 
-/// The node that a call is about.
+/// The node that a call concerns.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Place {
     pub(super) node: String,
-    /// Where it answers; `None` for this node.
+    /// The node's address, or `None` for this node.
     pub(super) address: Option<String>,
 }
 
 impl Place {
-    /// The node of that name, or of that member; this one where neither is given.
+    /// Finds a node by its name or by one of its members. Defaults to this node.
     pub(super) fn find(
         view: &View,
         node: &str,
@@ -69,7 +69,7 @@ impl Place {
     }
 }
 
-/// Makes a call to the node at `address`, in the name of whoever has made the one with this metadata.
+/// Calls the node at `address` on behalf of the caller of the current request.
 pub(super) async fn ask<T, R, F>(
     source: &Arc<dyn Source>,
     (node, address): (&str, &str),
@@ -96,7 +96,7 @@ where
         Some(Err(status)) if status.code() == Code::Unimplemented => {
             Err(Error::from(NodeProblem::Old { name: node.to_owned() }).into())
         }
-        // What the node itself refuses has details.
+        // Refusals by the node itself carry details.
         Some(Err(status)) if !status.details().is_empty() => Err(status),
         Some(Err(status)) => Err(silent(quorate_net::cause(&status))),
     }
@@ -156,7 +156,7 @@ mod tests {
         assert_eq!(at("n2", ""), found("n2", "10.0.0.2:1"));
         assert_eq!(at("", "b"), found("n4", "10.0.0.4:1"));
         assert_eq!(at("n4", ""), found("n4", "10.0.0.4:1"));
-        // It is of a version that does not say where it listens.
+        // The node runs a version that does not register its address.
         assert_eq!(at("n5", ""), Err("node.exists"));
         assert_eq!(at("n9", ""), Err("node.exists"));
         assert_eq!(at("", "z"), Err("member.exists"));

@@ -1,4 +1,4 @@
-//! Every error of the API, and the only place where one becomes a gRPC status.
+//! API errors and their conversion to gRPC statuses, which happens nowhere else.
 
 use quorate_domain::alarm::bounded;
 use quorate_domain::plan::OperationProblem;
@@ -17,101 +17,72 @@ use crate::gate::Denied;
 use crate::nodes::NodeProblem;
 use crate::source::ProposeError;
 
-/// Longest piece of a request that is repeated in an error, in characters.
+/// Maximum number of characters of a request value that an error echoes.
 const VALUE_CHARS_MAX: usize = 100;
-/// So many problems of a specification are in the message of its refusal, and in the details.
+/// Maximum number of spec problems in an error's message and in its details.
 const PROBLEMS_MAX: usize = 5;
 const INFOS_MAX: usize = 20;
 
-/// Why a call failed.
+/// Error of an API call.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A field of the request is wrong.
+    /// A request field is invalid.
     #[error("{field}: {problem}")]
-    Field {
-        /// Which.
-        field: &'static str,
-        /// What it held.
-        value: String,
-        /// What is wrong.
-        problem: String,
-    },
-    /// There is no such cluster.
+    Field { field: &'static str, value: String, problem: String },
     #[error("there is no cluster named {name}; clusters are {}", list(known))]
-    NoCluster {
-        /// The name.
-        name: ClusterName,
-        /// Those that there are.
-        known: Vec<ClusterName>,
-    },
-    /// There is no such operation, or it is forgotten.
+    NoCluster { name: ClusterName, known: Vec<ClusterName> },
+    /// The operation does not exist or is no longer retained.
     #[error("cluster {cluster} has no operation {id}, or it is too long ago")]
     NoOperation {
-        /// Which cluster.
         cluster: ClusterName,
-        /// Its number; 0 for the latest.
+        /// Operation ID, or 0 for the latest.
         id: u64,
     },
-    /// Only the leader can answer.
     #[error("this node is not the leader of the control plane; {}", leader_text(leader.as_ref()))]
     NotLeader {
-        /// Who is, where known.
+        /// The current leader, if known.
         leader: Option<Controller>,
     },
-    /// The control plane cannot answer now. Nothing was changed.
+    /// The control plane is temporarily unavailable. Nothing was changed.
     #[error("the control plane is not available: {why}")]
-    Unavailable {
-        /// Why.
-        why: String,
-    },
-    /// A change was proposed, and it is not known whether it happens.
+    Unavailable { why: String },
     #[error("the outcome is unknown: the change was proposed and not confirmed in time")]
     UnknownOutcome,
     /// The domain refused the command.
     #[error(transparent)]
     Rejected(#[from] Rejection),
-    /// The checks before an operation found problems: at least one.
+    /// The checks before an operation failed. Never empty.
     #[error("{}", join(.0))]
     Checks(Vec<OperationProblem>),
-    /// A node is not added or removed.
+    /// A call that concerns a node failed.
     #[error(transparent)]
     Node(#[from] NodeProblem),
-    /// The caller may not.
+    /// Authentication or authorization failed.
     #[error(transparent)]
     Denied(#[from] Denied),
-    /// Access is not changed.
+    /// An access change was refused.
     #[error(transparent)]
     Access(#[from] AccessProblem),
-    /// The specification is not valid: at least one key.
+    /// The spec is invalid. Never empty.
     #[error("{}", join_spec(.0))]
     Spec(Vec<Problem>),
-    /// Parameters cannot be checked yet.
+    /// Parameters cannot be validated until a member reports its settings catalog.
     #[error(
         "no member of cluster {cluster} has told this leader yet which parameters its PostgreSQL \
          knows, so the change cannot be checked"
     )]
-    NoCatalogue {
-        /// Which cluster.
-        cluster: ClusterName,
-    },
-    /// The command was applied and changed nothing.
+    NoCatalogue { cluster: ClusterName },
     #[error("the control plane took the command, and it had no effect")]
     NoEffect,
-    /// All watches are taken.
     #[error("there are {max} watches already")]
-    TooManyWatches {
-        /// How many there may be.
-        max: usize,
-    },
-    /// The node shuts down.
+    TooManyWatches { max: usize },
     #[error("this node is shutting down")]
     ShuttingDown,
-    /// The caller meant another control plane.
     #[error("this is control plane {this}, and the call is meant for {meant:?}")]
     OtherControlPlane {
-        /// Whom the caller meant.
+        /// The control plane that the caller named.
         meant: String,
-        /// Who this is.
+        /// The name of this control plane.
         this: String,
     },
 }
@@ -127,16 +98,15 @@ impl From<ProposeError> for Error {
 }
 
 impl Error {
-    /// The gRPC code.
     pub fn code(&self) -> Code {
         match self {
-            // Several reasons have no code in common.
+            // Multiple problems share no specific code.
             Error::Checks(problems) if problems.len() != 1 => Code::FailedPrecondition,
             _ => grpc(self.rule().code),
         }
     }
 
-    /// The rule that it is.
+    /// Returns the rule that identifies this error.
     pub fn rule(&self) -> Rule {
         match self {
             Error::Field { .. } => rule!("request.valid"),
@@ -161,7 +131,7 @@ impl Error {
         }
     }
 
-    /// The details for programs: one for each thing that is wrong.
+    /// Returns the machine-readable details, one per problem.
     pub fn infos(&self) -> Vec<v1::ErrorInfo> {
         let info = |rule: Rule, message: String| v1::ErrorInfo {
             rule: rule.name.to_owned(),
@@ -256,7 +226,7 @@ fn join_spec(problems: &[Problem]) -> String {
     problems.iter().take(PROBLEMS_MAX).map(spec_problem).collect::<Vec<_>>().join("; ")
 }
 
-/// What is wrong with a key; how to mend it is the hint.
+/// Describes what is wrong with an option. The fix goes into the hint.
 fn spec_problem(p: &Problem) -> String {
     let short = Problem::new(bounded(&p.key), cut(&p.value), bounded(&p.problem), "");
     short.what()

@@ -1,10 +1,11 @@
-//! Who calls, and whether he may: judged for every call of the control API, and nowhere else.
+//! Authentication and role-based authorization for every call of the control API. No other module
+//! performs them.
 //!
 //! ```text
-//!   through the socket of the node    root, or the user of the daemon: everything
-//!   with a key                        what its role says, see `domain::access`
-//!   passed on by another node         who that node says it was
-//!   with nothing                      everything, until the API is closed
+//!   over the node's Unix socket    root or the daemon's user: full access
+//!   with an API token              the token's role, see `domain::access`
+//!   forwarded by another node      the identity that the node asserts
+//!   without credentials            full access, until the API is closed
 //! ```
 
 use std::convert::Infallible;
@@ -29,30 +30,30 @@ use tonic::server::NamedService;
 use crate::error::Error;
 use crate::source::Source;
 
-/// Who somebody is, as the node says that passes his call on.
+/// Metadata key in which a forwarding node asserts the original caller.
 const CALLER: &str = "quorate-caller";
-/// The call of a node that joins: nobody knows it yet.
+/// The method called by a joining node, which has no credentials yet.
 const JOIN: &str = "JoinNode";
-/// What every key begins with, so that it is known where it is found.
+/// Prefix of every API token, so that a leaked one can be recognized.
 const KEY_HEAD: &str = "quorate";
 
 tokio::task_local! {
     static KNOWN: Known;
 }
 
-/// Who calls, and what he may.
+/// The authenticated caller and its role.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Known {
     caller: Caller,
     role: Role,
 }
 
-/// Who has made the call that this task answers.
+/// Returns the caller of the request that the current task serves.
 pub fn caller() -> Option<Caller> {
     KNOWN.try_with(|known| known.caller.clone()).ok()
 }
 
-/// Has a call to another node say who has made the one that this task answers.
+/// Attaches the current caller's identity to a call to another node.
 pub(super) fn introduce<T>(call: &mut tonic::Request<T>) {
     let said = KNOWN.try_with(serde_json::to_vec).ok().and_then(Result::ok);
     if let Some(said) = said.and_then(|said| AsciiMetadataValue::try_from(said).ok()) {
@@ -60,7 +61,7 @@ pub(super) fn introduce<T>(call: &mut tonic::Request<T>) {
     }
 }
 
-/// Refuses what only `role` may, where the call as such is open to others too.
+/// Requires `role` for one option of a call that is otherwise open to lower roles.
 pub(super) fn demand(role: Role, what: &'static str) -> Result<(), Error> {
     match KNOWN.try_with(|known| known.role) {
         Ok(has) if has < role => Err(Denied::Role { has, wanted: role, what }.into()),
@@ -68,47 +69,41 @@ pub(super) fn demand(role: Role, what: &'static str) -> Result<(), Error> {
     }
 }
 
-/// Why a caller is turned away.
+/// Reason for refusing a caller.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Denied {
-    /// He shows nothing.
+    /// The caller sent no credentials.
     #[error("this control plane answers only callers with a key, and root on a node")]
     Closed,
-    /// It is no key, or none that is known.
+    /// The API token is malformed or unknown.
     #[error("this key opens nothing: it was removed, or belongs to another control plane")]
     Key,
-    /// Its time is over.
+    /// The API token has expired.
     #[error("the time of the key {name} is over")]
-    Over {
-        /// Its name.
-        name: KeyName,
-    },
-    /// His role may not.
+    Over { name: KeyName },
+    /// The caller's role is insufficient.
     #[error("{what} takes the role {wanted}, and this key has the role {has}")]
     Role {
-        /// The role that he has.
+        /// The caller's role.
         has: Role,
-        /// The one that it takes.
+        /// The required role.
         wanted: Role,
-        /// What he asked for.
+        /// The requested action.
         what: &'static str,
     },
-    /// What he asks for is a secret, and everybody on the way could read it.
+    /// The node secret was requested over an unencrypted connection.
     #[error("a node gets the secret only over an encrypted connection")]
     Plain,
     /// An API token was sent, or would be returned, in clear text.
     #[error("API tokens are accepted and issued only over TLS, the local socket or loopback")]
     PlainToken,
-    /// The node that the call is meant for is none of this control plane.
+    /// The call is addressed to a node outside this control plane.
     #[error("{address:?} is not the address of a controller that this node knows")]
-    Target {
-        /// The address.
-        address: String,
-    },
+    Target { address: String },
 }
 
 impl Denied {
-    /// The rule that it is.
+    /// Returns the rule that identifies this refusal.
     pub fn rule(&self) -> Rule {
         match self {
             Self::Closed => rule!("access.closed"),
@@ -122,16 +117,16 @@ impl Denied {
     }
 }
 
-/// What a call takes, and its name for a person.
+/// Returns the role that a method requires, and its description for error messages.
 fn needed(method: &str) -> Option<(Role, &'static str)> {
     use Role::{Admin, Operator, Viewer};
     Some(match method {
         "GetStatus" | "WatchStatus" | "ListOperations" | "GetOperation" | "History"
         | "WatchHistory" | "Explain" | "Diagnose" | "ListNodes" | "ListClusters"
         | "GetConnection" => (Viewer, "this"),
-        // Statements of users may stand in them, and so may passwords.
+        // Logs may contain users' statements and passwords.
         "ReadLogs" => (Operator, "to read logs"),
-        // Of clients it says only how many there are.
+        // This call reveals only the number of clients.
         "ReportClients" => (Viewer, "to tell of clients"),
         "ListClients" => (Operator, "to see who is connected"),
         // A proxy on an application host has a viewer's token. It can answer only the commands that it was sent.
@@ -155,32 +150,33 @@ fn needed(method: &str) -> Option<(Role, &'static str)> {
         "RemoveMember" | "PermitMember" => (Admin, "to change members"),
         "CreateCluster" | "RemoveCluster" | "AdoptCluster" => (Admin, "to change clusters"),
         "GetAccess" | "AddKey" | "RemoveKey" | "SetAccess" => (Admin, "to change access"),
-        // What it takes is in the call: see `invited`.
+        // The request carries its own credential: see `invited`.
         JOIN => (Viewer, "to join"),
         _ => return None,
     })
 }
 
-/// The key `secret` of `name` as its owner gets it, and its digest as the control plane keeps it.
+/// Returns the API token for `name` and `secret` as its owner receives it, and the digest that the
+/// control plane stores.
 pub(super) fn key(name: &KeyName, secret: [u8; 32]) -> (String, String) {
     let key = format!("{KEY_HEAD}.{name}.{}", hex(&secret));
     let digest = digest(&key);
     (key, digest)
 }
 
-/// The token of an invitation, and its digest.
+/// Returns an invitation token and its digest.
 pub(super) fn token(secret: [u8; 32]) -> (String, String) {
     let token = hex(&secret);
     let digest = digest(&token);
     (token, digest)
 }
 
-/// What the control plane keeps of a key or a token.
+/// Returns the SHA-256 digest that the control plane stores for an API token or invitation token.
 pub(super) fn digest(shown: &str) -> String {
     hex(&Sha256::digest(shown))
 }
 
-/// A node that has an invitation, or says so: what it shows is judged where it is used up.
+/// Admits a node that claims to have an invitation. The token is verified where it is redeemed.
 fn invited(peer: Option<&Peer>) -> Result<Known, Denied> {
     if peer.is_none_or(|peer| peer.way == Way::Plain) {
         return Err(Denied::Plain);
@@ -197,7 +193,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|b| format!("{b:02x}")).collect()
 }
 
-/// Whose a key is, and what it opens.
+/// Returns the name and role of an API token.
 pub(super) fn holder(
     access: &Access,
     key: &str,
@@ -220,7 +216,7 @@ fn with_key(access: &Access, key: &str, from: String, now: WallMillis) -> Result
     }
 }
 
-/// Who has sent these headers over a connection to `peer`.
+/// Authenticates a request from its headers and its connection.
 fn known(
     headers: &http::HeaderMap,
     peer: Option<&Peer>,
@@ -267,7 +263,7 @@ fn check_token_privacy(
     }
 }
 
-/// Stands before the service `S`.
+/// Middleware that authenticates and authorizes calls to the service `S`.
 #[derive(Clone)]
 pub(super) struct Gate<S> {
     source: Arc<dyn Source>,
@@ -279,7 +275,8 @@ impl<S> Gate<S> {
         Self { source, service }
     }
 
-    /// Who calls, where he may; and the node that the call is for, where that is another one.
+    /// Authorizes a call. Returns the caller, and the target address if the call is for another
+    /// node.
     fn judge(&self, call: &http::Request<Body>) -> Result<(Known, Option<String>), Denied> {
         let (view, now) = (self.source.view(), self.source.wall());
         let (headers, peer) = (call.headers(), call.extensions().get::<Peer>());
@@ -296,7 +293,7 @@ impl<S> Gate<S> {
         let Some(node) = headers.get(FOR_NODE) else { return Ok((known, None)) };
         let address = String::from_utf8_lossy(node.as_bytes()).into_owned();
         match view.controllers.iter().find(|controller| controller.address == address) {
-            // Whoever passes a call on has asked this node, whatever it calls itself.
+            // A forwarded call is meant for this node, whatever name the node has locally.
             Some(controller) if controller.name == view.node || headers.contains_key(CALLER) => {
                 Ok((known, None))
             }
@@ -367,7 +364,7 @@ mod tests {
         pairs.iter().map(|(key, value)| (key.parse().unwrap(), value.parse().unwrap())).collect()
     }
 
-    /// A node that knows the key of `ann`, an operator; the key.
+    /// Returns a view of a closed API that knows the operator `ann`, and her token.
     fn closed() -> (View, String) {
         let name = KeyName::new("ann").unwrap();
         let (secret, digest) = key(&name, [7; 32]);
@@ -409,7 +406,7 @@ mod tests {
         assert_eq!(who(&[], tls, NOW), Err(Denied::Closed));
         let root = ("root on n1".to_owned(), Role::Admin);
         assert_eq!(who(&[], Way::Socket { user: 0 }, NOW), Ok(root));
-        // Only a node may say who somebody else is.
+        // Only a node may assert another caller's identity.
         let said = r#"{"caller":{"name":"eve","way":"socket","from":"n2"},"role":"admin"}"#;
         assert_eq!(who(&[(CALLER, said)], tls, NOW), Err(Denied::Closed));
         let eve = ("eve on n2".to_owned(), Role::Admin);

@@ -16,8 +16,8 @@ use crate::error::Error;
 use crate::service::Api;
 use crate::watch::{Boxed, stopped};
 
-/// Health of the process. A watch of it ends after the shutdown was told, so that it does not hold
-/// the shutdown up.
+/// Health of the process. A watch ends after it has reported the shutdown, so that it does not
+/// delay it.
 pub(super) struct Health {
     shutdown: Receiver<bool>,
     watches: Arc<Semaphore>,
@@ -33,7 +33,7 @@ impl Health {
     }
 }
 
-/// The process as a whole, or the one service that it is here for.
+/// Checks whether `service` names the whole process (empty) or the control service.
 fn known(service: &str) -> bool {
     service.is_empty() || service == <ControlPlaneServer<Api> as NamedService>::NAME
 }

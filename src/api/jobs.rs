@@ -1,4 +1,5 @@
-//! Restart, reload, reinitialisation, pause, and what was asked for: checked, then proposed.
+//! API calls for restart, reload, reinitialization, restore, pause and resume, and for listing and
+//! canceling operations. Changes are checked, then proposed.
 
 use std::time::Duration;
 
@@ -16,11 +17,11 @@ use crate::status::find;
 use crate::timer::found;
 use crate::{convert, request};
 
-/// How long members may take to say which settings wait for a restart.
+/// Time for members to report which settings await a restart.
 const SETTINGS_MAX: Duration = Duration::from_secs(5);
 
 impl Operations {
-    /// What the leader has seen of a cluster.
+    /// Returns the leader's observations of a cluster.
     pub(super) fn seen(&self, cluster: &ClusterName) -> Observations {
         let view = self.source.view();
         view.clusters.get(cluster).map(|c| c.observations.clone()).unwrap_or_default()
@@ -112,7 +113,7 @@ impl Operations {
         Ok(answer)
     }
 
-    /// Waits until the members have said what a change of a moment ago asks of them.
+    /// Waits until the members have reported which restarts a recent spec change requires.
     async fn settings_known(&self, cluster: &ClusterName) {
         let known = || {
             let view = self.source.view();
@@ -122,7 +123,7 @@ impl Operations {
         found(LOOK_EVERY, SETTINGS_MAX, || known().then_some(())).await;
     }
 
-    /// Has something begin later.
+    /// Schedules an operation for later.
     pub(super) async fn schedule(
         &self,
         cluster: ClusterName,
@@ -159,7 +160,7 @@ impl Operations {
         let token = request::token(&request.request_id, "reload", &request)?;
         let state = self.confirmed().await?;
         let agreed = find(&state, &cluster)?;
-        // One operation a member, so each has its own.
+        // Each member gets its own operation, and therefore its own request token.
         let token_of = |member: &MemberName| {
             token.clone().map(|t| Token { id: format!("{}/{member}", t.id), ..t })
         };
@@ -167,7 +168,7 @@ impl Operations {
             Some(member) => vec![member],
             None => agreed.members.keys().cloned().collect(),
         };
-        // All or none: what can be seen to be refused is refused before the first begins.
+        // All or nothing: foreseeable refusals are raised before the first operation starts.
         let mut problems = Vec::new();
         for member in &members {
             let known = agreed.answered(token_of(member).as_ref())?;

@@ -1,14 +1,15 @@
-//! The control API over gRPC: what `hactl` and other programs talk to.
+//! The gRPC control API used by `hactl` and other clients.
 //!
-//! Owns the service `quorate.v1.ControlPlane`, its errors, and the assembly with health and
-//! reflection. It decides nothing: it validates, asks the domain's checks, proposes, and shows.
-//! What it shows is a function of the node's [`View`](quorate_domain::view::View). All else that it
-//! needs of its node comes through [`Source`].
+//! Contains the service `quorate.v1.ControlPlane`, its errors, and the health and reflection
+//! services. It makes no decisions: it validates requests, runs the domain's checks, proposes
+//! commands and reports state. Responses are a function of the node's
+//! [`View`](quorate_domain::view::View). Everything else that it needs from the node comes through
+//! [`Source`].
 //!
 //! ```text
-//! request -> request.rs (validate) -> service.rs -> Source::propose / view
-//!                                        |
-//!                error.rs  <- refusal ---+--- answer -> convert
+//! request -> validation -> service -> Source::propose / view
+//!                             |
+//!        error  <- refusal ---+--- response -> convert
 //! ```
 
 mod access;
@@ -56,27 +57,28 @@ pub use source::{
 };
 pub use within::Within;
 
-/// Longest request that is read, in bytes.
+/// Maximum request size in bytes.
 pub const REQUEST_BYTES_MAX: usize = 1024 * 1024;
-/// Most watches of all kinds at one time.
+/// Maximum number of concurrent watches of all kinds.
 pub const WATCHES_MAX: usize = 256;
-/// Metadata in which a caller may name the control plane that it means. A wrong name is refused;
-/// none is accepted, since people call by hand.
+/// Metadata key with which a caller may name the intended control plane. A wrong name is refused.
+/// The key is optional, so that manual calls work.
 pub const CONTROL_PLANE_HEADER: &str = "quorate-control-plane";
-/// Metadata of an error that names the leader's address.
+/// Error metadata key that carries the leader's address.
 pub const LEADER_HEADER: &str = "quorate-leader";
 
-/// The reflection descriptors that are compiled in cannot be read: the build is broken.
+/// The compiled-in reflection descriptors are invalid, which indicates a broken build.
 #[derive(Debug, thiserror::Error)]
 #[error("the descriptors of the gRPC reflection service cannot be read: {0}")]
 pub struct ReflectionError(String);
 
-/// The services of the API: control, health (`grpc.health.v1`) and reflection
-/// (`grpc.reflection.v1`, and `v1alpha`, which the clients of Python and older ones speak). Serve them where peers are served, or alone. Once `shutdown` is true,
-/// watches end, waits answer with what they have, and health says NOT_SERVING.
+/// Returns the API's services: control, health (`grpc.health.v1`) and reflection
+/// (`grpc.reflection.v1`, plus `v1alpha` for Python and older clients). They can share the peer
+/// port or be served alone. Once `shutdown` is true, watches end, waiting calls return their
+/// current result, and health reports `NOT_SERVING`.
 ///
-/// Health of the service name "" is that of the process: SERVING while it answers. It does not say
-/// whether there is a leader; `GetStatus` does.
+/// The health of the service name "" is that of the process: `SERVING` while it responds. Use
+/// `GetStatus` to find out whether there is a leader.
 pub fn routes(
     source: Arc<dyn Source>,
     shutdown: Receiver<bool>,
@@ -100,7 +102,7 @@ pub fn routes(
         .add_service(alpha))
 }
 
-/// Refuses calls that are meant for another control plane.
+/// Refuses calls that are addressed to another control plane.
 #[derive(Debug, Clone)]
 struct Admission {
     control_plane: String,

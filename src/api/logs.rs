@@ -1,4 +1,4 @@
-//! Logs: read here, or asked for at the node that they are of.
+//! The `ReadLogs` call: streams daemon and PostgreSQL logs, locally or from another node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,12 +14,12 @@ use crate::source::{LogPart, LogReader, LogsOf};
 use crate::timer::sleep;
 use crate::watch::{Base, Boxed, stopped};
 
-/// How often is looked for news while somebody follows.
+/// Interval between polls for new lines in follow mode.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Most bytes of a message, as far as lines allow.
+/// Maximum size of a message in bytes. Lines are never split, so one long line can exceed it.
 const MESSAGE_BYTES: usize = 512 * 1024;
 
-/// The logs that are asked for: of this node, or of another one, which is asked.
+/// Streams the requested logs, forwarding the call if they are on another node.
 pub(super) async fn read(
     base: Base,
     call: Request<v1::ReadLogsRequest>,
@@ -39,7 +39,7 @@ pub(super) async fn read(
         let stream = stream.await?;
         let mut shutdown = base.shutdown.clone();
         let until = Box::pin(async move { stopped(&mut shutdown).await });
-        // It holds its permit to its end.
+        // The stream holds its watch permit until it ends.
         let held = Arc::new(base);
         return Ok(Box::pin(stream.take_until(until).inspect(move |_| _ = &held)));
     }
@@ -55,7 +55,7 @@ pub(super) async fn read(
     Ok(here(base, node, reader, asked.follow))
 }
 
-/// What is read and not sent yet, and how to go on.
+/// State of a local log stream: the reader and the messages not yet sent.
 struct Reading {
     base: Base,
     node: String,
@@ -80,7 +80,7 @@ fn here(
 }
 
 impl Reading {
-    /// The next message; `None` at the end.
+    /// Returns the next message, or `None` at the end.
     async fn next(&mut self) -> Option<v1::ReadLogsResponse> {
         loop {
             if let Some(message) = self.ready.next() {
@@ -104,7 +104,7 @@ impl Reading {
     }
 }
 
-/// Messages of a moderate size; the last one says that everything was sent, where that is so.
+/// Splits lines into messages of bounded size. The last message carries the `caught_up` flag.
 fn messages(node: &str, part: LogPart, caught_up: bool) -> Vec<v1::ReadLogsResponse> {
     let empty = || v1::ReadLogsResponse { node: node.to_owned(), ..Default::default() };
     let mut all = vec![v1::ReadLogsResponse { notes: part.notes, ..empty() }];

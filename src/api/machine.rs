@@ -1,4 +1,4 @@
-//! What a node says of itself and of its machine.
+//! The `DescribeNode` call: a node's version, configuration, file systems and host facts.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use tonic::{Request, Status};
 use crate::elsewhere::{self, Place};
 use crate::source::Source;
 
-/// Describes the node that is asked for: this one, or another one, which is asked.
+/// Describes the requested node, forwarding the call if it is another one.
 pub(super) async fn describe(
     source: &Arc<dyn Source>,
     call: Request<v1::DescribeNodeRequest>,

@@ -1,4 +1,4 @@
-//! Members and clusters that come and go.
+//! API calls that remove and permit members, and create, adopt, list and remove clusters.
 
 use quorate_domain::clusters::ClustersChange;
 use quorate_domain::command::Change;
@@ -18,14 +18,14 @@ use crate::operate::Operations;
 use crate::status::find;
 use crate::{convert, request};
 
-/// Where a dry run is applied: no entry of the log stands there.
+/// Placeholder Raft log position for dry runs. No real entry has it.
 const NOWHERE: Position = Position { term: 0, index: 0 };
 
 fn observations(view: &View, cluster: &ClusterName) -> Observations {
     view.clusters.get(cluster).map(|c| c.observations.clone()).unwrap_or_default()
 }
 
-/// What the agreed state would answer, now.
+/// Applies a command to a copy of the committed state and returns the result.
 fn trial(state: &ControlState, command: &Command) -> Result<(), Rejection> {
     match apply(&mut state.clone(), NOWHERE, command) {
         Reply::Rejected(rejection) => Err(rejection),
@@ -33,7 +33,7 @@ fn trial(state: &ControlState, command: &Command) -> Result<(), Rejection> {
     }
 }
 
-/// What is turned off on the machines of all who hold data.
+/// Returns the steps that adoption takes to disable autostart on each host that has data.
 fn steps(seen: &Observations) -> Vec<String> {
     let of = |(member, observed): (&MemberName, &Observed)| match &observed.report.condition {
         Condition::Adoptable(found) => {
@@ -163,7 +163,7 @@ impl Operations {
             Phase::AwaitingMembers => {
                 plan::adoption_check(agreed, &seen, named.as_ref(), by, view.now, request.alone)
             }
-            // The agreed state alone says why not.
+            // The committed state alone explains the refusal.
             _ => Err(Vec::new()),
         };
         let adoption = match checked {
@@ -192,7 +192,8 @@ impl Operations {
         };
         let mut spec = agreed.spec.clone();
         if let Some(stored) = &mut stored {
-            // The files were written from it, and the operator may have edited them since.
+            // The files were generated from the stored spec, and the operator may have edited them
+            // since.
             stored.spec.parameters.extend(adoption.parameters.clone());
             (stored.spec.hba, stored.spec.ident) = (adoption.hba.clone(), adoption.ident.clone());
             let merged = stored.merge_into(Destination {
@@ -204,14 +205,14 @@ impl Operations {
                 members: agreed.members.len().max(agreed.spec.bootstrap_members.len()),
                 level: state.level,
             });
-            // Those of parameters are listed below.
+            // Omitted parameters are listed below.
             let is_parameter = |line: &String| {
                 adoption.parameters.keys().any(|name| line.starts_with(&format!("{name} = ")))
             };
             left_out.extend(merged.left_out.into_iter().filter(|line| !is_parameter(line)));
             spec = merged.spec;
         }
-        // What the specification says already stays.
+        // Values already in the spec take precedence.
         let mut parameters = adoption.parameters.clone();
         parameters.retain(|name, value| {
             let own = spec.parameters.get(name).filter(|own| *own != value);
@@ -261,7 +262,7 @@ impl Operations {
         })
     }
 
-    /// Proposes what was found to be in order. A dry run only tells what was found.
+    /// Proposes a command that passed its checks. A dry run only returns the problems.
     async fn decide(
         &self,
         command: Command,

@@ -1,5 +1,7 @@
-//! Nodes of the control plane: list, add, remove. Checks what only the leader knows, then proposes;
-//! the leader's loop does the rest.
+//! API calls that list, add and remove control plane nodes.
+//!
+//! They check what only the leader knows and then propose the change. The leader's loop completes
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,91 +28,61 @@ const EXPIRES_MIN_MS: u64 = 60_000;
 const EXPIRES_MAX_MS: u64 = 604_800_000;
 const ADDRESS_BYTES_MAX: usize = 260;
 const CLAIM_BYTES_MAX: usize = 64;
-/// Longest wait for the versions of the others.
+/// Timeout for querying the versions of the other nodes.
 const VERSIONS_MAX: Duration = Duration::from_secs(2);
 
-/// Why a node is not added or removed, where that is not the agreed state's.
+/// Failure of a call that concerns a node, other than a rejection by the replicated state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NodeProblem {
-    /// No such node.
+    /// No controller has this name.
     #[error("the control plane has no controller named {name}; controllers are {}", .known.join(", "))]
-    Unknown {
-        /// The name.
-        name: String,
-        /// Those that there are.
-        known: Vec<String>,
-    },
-    /// No such node, where one that only runs members is as good.
+    Unknown { name: String, known: Vec<String> },
+    /// No node has this name, including agent-only nodes.
     #[error("there is no node named {name}; nodes are {}", .known.join(", "))]
-    NoNode {
-        /// The name.
-        name: String,
-        /// Those that there are.
-        known: Vec<String>,
-    },
-    /// A call was passed on to it.
+    NoNode { name: String, known: Vec<String> },
+    /// A forwarded call got no response.
     #[error("node {name} does not answer: {why}")]
-    NoAnswer {
-        /// Its name.
-        name: String,
-        /// What happened.
-        why: String,
-    },
-    /// A call was passed on to it that it does not know.
+    NoAnswer { name: String, why: String },
+    /// The node does not implement the forwarded call.
     #[error("node {name} runs an older version of hanode, which does not know this call")]
-    Old {
-        /// Its name.
-        name: String,
-    },
-    /// It is not being removed, and was to be kept.
+    Old { name: String },
+    /// A removal was canceled, but none is in progress.
     #[error("node {name} is not being removed")]
-    NotLeaving {
-        /// Its name.
-        name: String,
-    },
-    /// Members of clusters are registered on it.
+    NotLeaving { name: String },
     #[error("node {name} still has members of clusters: {}", .members.join(", "))]
     HasMembers {
-        /// Its name.
         name: String,
-        /// As cluster/member.
+        /// Members, each as `cluster/member`.
         members: Vec<String>,
     },
-    /// It is alive, and was to be removed by force.
+    /// A forced removal was requested for a live node.
     #[error("node {name} answers: only a dead node is removed by force")]
-    Alive {
-        /// Its name.
-        name: String,
-    },
-    /// Those that answer would be no majority any more.
+    Alive { name: String },
+    /// The reachable voters would no longer be a majority.
     #[error(
         "without node {name} the control plane has {voters} voters, and {reachable} of them \
          answer: that is no majority, so nothing could be decided any more"
     )]
     Majority {
-        /// Its name.
         name: String,
-        /// How many would vote.
+        /// Number of remaining voters.
         voters: usize,
-        /// How many of them answer now.
+        /// Number of remaining voters that are reachable.
         reachable: usize,
     },
-    /// The nodes have two secrets just now.
+    /// A rotation of the node secret is in progress.
     #[error("the secret of the nodes is being changed: a new node gets it once that is done")]
     SecretChanges,
-    /// A member of the group does not answer.
+    /// A member of the Raft group is unreachable.
     #[error(
         "{} does not answer: a new node has to greet every controller before it takes part",
         .silent.join(", ")
     )]
-    Silent {
-        /// Who.
-        silent: Vec<String>,
-    },
+    Silent { silent: Vec<String> },
 }
 
 impl NodeProblem {
-    /// The rule that it is.
+    /// Returns the rule that identifies this error.
     pub fn rule(&self) -> Rule {
         match self {
             Self::Unknown { .. } | Self::NoNode { .. } => rule!("node.exists"),
@@ -126,7 +98,7 @@ impl NodeProblem {
     }
 }
 
-/// The members of clusters that are registered on each node, as cluster/member.
+/// Returns the members registered on each node, as `cluster/member`.
 fn members_by_node(state: &ControlState) -> BTreeMap<String, Vec<String>> {
     let mut out: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (cluster, c) in &state.clusters {
@@ -137,7 +109,7 @@ fn members_by_node(state: &ControlState) -> BTreeMap<String, Vec<String>> {
     out
 }
 
-/// Whether a member on this node has reported just now.
+/// Checks whether a member on `node` has reported recently.
 fn reports(state: &ControlState, view: &View, node: &str) -> bool {
     state.clusters.iter().any(|(cluster, c)| {
         let own = c.members.iter().filter(|(_, m)| m.node.as_str() == node);
@@ -147,7 +119,7 @@ fn reports(state: &ControlState, view: &View, node: &str) -> bool {
     })
 }
 
-/// Whether the group could go on deciding without this voter.
+/// Checks that the Raft group keeps a reachable majority without this voter.
 fn majority_without(
     voters: &BTreeSet<NodeId>,
     reachable: &BTreeSet<NodeId>,
@@ -204,7 +176,7 @@ fn change_text(change: &NodeChange) -> String {
 }
 
 impl Operations {
-    /// The nodes, from the leader, which has confirmed that it is.
+    /// Lists the nodes after confirming leadership.
     pub(super) async fn list_nodes(&self) -> Result<v1::ListNodesResponse, Error> {
         let state = self.confirmed().await?;
         let versions = within(VERSIONS_MAX, self.source.versions()).await.unwrap_or_default();
@@ -244,7 +216,7 @@ impl Operations {
         }
     }
 
-    /// The nodes of the Raft group, and the one that is on its way in.
+    /// Returns the nodes of the Raft group, including one that is joining.
     fn group(&self, nodes: &Nodes, members: &mut BTreeMap<String, Vec<String>>) -> Vec<v1::Node> {
         let view = self.source.view();
         let mut out = Vec::new();
@@ -321,7 +293,7 @@ impl Operations {
                 let silent = members().filter(|c| !view.reachable.contains(&c.id));
                 let silent: Vec<String> = silent.map(|c| c.name.clone()).collect();
                 let id = state.nodes.free_id(members().map(|c| c.id));
-                // What is refused by the agreed state in any case says so first.
+                // If a change is in progress, the replicated state's rejection takes precedence.
                 if state.nodes.change.is_none() && !silent.is_empty() {
                     return Err(NodeProblem::Silent { silent }.into());
                 }
@@ -331,7 +303,7 @@ impl Operations {
                 (id, expires_at)
             }
         };
-        // While everybody may call, whoever reaches the port could have the secret.
+        // While the API is open, a token would give the secret to any client that reaches the port.
         let stranger = gate::caller().is_some_and(|caller| caller.way == CallerWay::Open);
         let token = match state.level >= Level::SECOND && !stranger {
             true => {
@@ -340,7 +312,8 @@ impl Operations {
                 self.change_access(AccessAct::Invite { node: name.clone(), digest, until }).await?;
                 token
             }
-            // Versions that know no invitations need the secret itself, and so does a stranger.
+            // Versions without invitations need the secret itself, and so does an unauthenticated
+            // caller.
             false => String::new(),
         };
         let terms = self.source.join_terms();
@@ -361,7 +334,7 @@ impl Operations {
         })
     }
 
-    /// Gives a node that was invited the secret.
+    /// Returns the node secret to an invited node.
     pub(super) async fn join_node(
         &self,
         request: v1::JoinNodeRequest,
@@ -375,7 +348,7 @@ impl Operations {
         let state = self.confirmed().await?;
         let secret = self.source.secret().ok_or(NodeProblem::SecretChanges)?;
         let (digest, claim) = (gate::digest(&request.token), request.claim);
-        // A stranger is turned away here: what he asks for is not to fill the log.
+        // Reject invalid tokens before proposing, so that they cannot fill the Raft log.
         let admitted = state.access.admits(&node, &digest, &claim, self.source.wall());
         admitted.map_err(Rejection::Access)?;
         self.change_access(AccessAct::Admit { node, digest, claim }).await?;
@@ -419,7 +392,7 @@ impl Operations {
             let voters = voters.iter().map(|c| c.id).collect();
             majority_without(&voters, reachable, id, &name)?;
         }
-        // Before it is removed: this node may be the one that goes.
+        // Revoke the invitation first, because this node may be the one that is removed.
         let mut invited = state.access.invitations.iter();
         if let Some((node, _)) = invited.find(|(n, i)| n.as_str() == name && i.used.is_none()) {
             self.change_access(AccessAct::Uninvite { node: node.clone() }).await?;

@@ -1,4 +1,5 @@
-//! Switchover and failover: check, propose, and follow to the end where the caller waits.
+//! Switchover and failover calls, and the steps that all operations share: check, propose, and
+//! optionally wait for completion.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,15 +24,15 @@ use crate::timer::{found, within};
 use crate::watch::stopped;
 use crate::{convert, gate, request};
 
-/// Longest wait for a barrier. It needs one round trip to a quorum.
+/// Timeout of a Raft read barrier, which needs one round trip to a quorum.
 const BARRIER_MAX: Duration = Duration::from_secs(3);
-/// Longest wait for a proposal. Past it the outcome is unknown.
+/// Timeout of a proposal. After it, the outcome is unknown.
 pub(super) const PROPOSAL_MAX: Duration = Duration::from_secs(5);
 
-/// How often the reports of members are looked at while they are waited for.
+/// Poll interval while waiting for members' reports.
 pub(super) const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// The part of the API that changes something, or has to be sure of what it reads.
+/// Handlers of the calls that change state or need a linearizable read.
 #[derive(Clone)]
 pub(super) struct Operations {
     pub(super) source: Arc<dyn Source>,
@@ -39,14 +40,14 @@ pub(super) struct Operations {
 }
 
 impl Operations {
-    /// The state, once this node is confirmed as the leader after this call began.
+    /// Returns the state after confirming, during this call, that this node is the leader.
     pub(super) async fn confirmed(&self) -> Result<Arc<ControlState>, Error> {
         led_here(&self.source.view())?;
         let late = || Error::Unavailable {
             why: "the other controllers do not confirm that this node still leads".to_owned(),
         };
         match within(BARRIER_MAX, self.source.read_barrier()).await {
-            // A barrier changes nothing, so that there is no outcome to be unknown.
+            // A read barrier changes nothing, so its outcome cannot be unknown.
             None | Some(Err(crate::ProposeError::Unknown)) => Err(late()),
             Some(result) => {
                 result?;
@@ -55,10 +56,12 @@ impl Operations {
         }
     }
 
-    /// Waits for the first reports of the members: a leader that was elected a moment ago has heard of
-    /// nobody, which says nothing of them. Leadership moves by itself soon after a change of primary.
-    /// Also for a new report of the member that it is about: one that is late is no silence.
-    /// Finally it waits for standbys that are reconnecting.
+    /// Waits until the leader's observations are usable.
+    ///
+    /// First waits for every member's first report: a newly elected leader has none, which does not
+    /// mean that they are down, and leadership moves automatically soon after a change of primary.
+    /// Also waits for a fresh report of the member `about`, because a late report does not mean
+    /// that it is unreachable. Finally waits for standbys that are reconnecting.
     pub(super) async fn informed(&self, cluster: &ClusterName, about: Option<&MemberName>) {
         let known = || {
             let view = self.source.view();
@@ -251,7 +254,7 @@ impl Operations {
         Ok(answer)
     }
 
-    /// The operation that this request has started, where it was made before.
+    /// Returns the operation that an earlier request with the same token started, if any.
     pub(super) async fn repeated(
         &self,
         cluster: &ClusterName,
@@ -269,7 +272,8 @@ impl Operations {
         }))
     }
 
-    /// Proposes the change that starts an operation. `begun` is what is known of it before.
+    /// Proposes the change that starts an operation. The given message holds the fields that are
+    /// known in advance.
     pub(super) async fn start(
         &self,
         cluster: ClusterName,
@@ -280,7 +284,7 @@ impl Operations {
     ) -> Result<v1::Operation, Error> {
         let at = self.source.wall();
         let id = self.apply(cluster.clone(), change, token).await?.ok_or(Error::NoEffect)?;
-        // The state that this node publishes may be a moment behind the reply.
+        // The state that this node publishes may lag slightly behind the reply.
         let begun = v1::Operation {
             id,
             cluster: cluster.to_string(),
@@ -294,15 +298,15 @@ impl Operations {
         })
     }
 
-    /// Proposes a change: the number of the operation that it started, if one. With a token it is done
-    /// once, however often it is asked for.
+    /// Proposes a change and returns the ID of the operation that it started, if any. A token makes
+    /// the change idempotent.
     pub(super) async fn apply(
         &self,
         cluster: ClusterName,
         change: Change,
         token: Option<Token>,
     ) -> Result<Option<u64>, Error> {
-        // Versions from before the level could not read it.
+        // Versions below this feature level cannot decode a token.
         let known = self.source.view().state.level >= Level::SECOND;
         let change = match token.filter(|_| known) {
             Some(token) => Change::Requested { token, change: Box::new(change) },
@@ -318,8 +322,8 @@ impl Operations {
         }
     }
 
-    /// Waits for the end of an operation, for `limit` at most: what is then known of it. The node
-    /// need not be the leader any more.
+    /// Waits up to `limit` for an operation to finish and returns its latest state. The node need
+    /// not remain the leader.
     async fn follow(
         &self,
         cluster: &ClusterName,
@@ -353,7 +357,7 @@ impl Operations {
     }
 }
 
-/// Only the leader's word counts.
+/// Fails unless this node is the leader.
 pub(super) fn led_here(view: &View) -> Result<(), Error> {
     match &view.leadership {
         leadership if leadership.is_leader => Ok(()),
@@ -361,7 +365,7 @@ pub(super) fn led_here(view: &View) -> Result<(), Error> {
     }
 }
 
-/// What stands against an operation: a dry run is told, and else it is refused.
+/// Returns an operation's problems in a dry run, and refuses the operation otherwise.
 pub(super) fn allowed(
     checked: Result<(), Vec<OperationProblem>>,
     dry_run: bool,

@@ -9,7 +9,8 @@ pub type Sample = (&'static str, Vec<String>, u64);
 
 const LONGEST_WAIT: &str = "quorate_proxy_pool_longest_wait_seconds";
 
-/// The samples for each proxy name and usage. Processes with the same name, as after a reload, are added up.
+/// Returns the samples for each proxy name and usage. Processes with the same name, as after a
+/// reload, are added up.
 pub(super) fn samples<'a>(
     usages: impl Iterator<Item = (&'a str, &'a v1::PoolUsage)>,
 ) -> Vec<Sample> {

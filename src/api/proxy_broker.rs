@@ -124,7 +124,8 @@ impl CommandBroker {
         Ok(targets.zip(tickets).map(deliver).collect())
     }
 
-    /// Accepts one part of a result. A part that is repeated, or that nobody waits for any more, is ignored.
+    /// Accepts one part of a result. Duplicate parts and parts that are no longer awaited are
+    /// ignored.
     pub(super) fn receive(&self, report: v1::ReportProxyResultRequest) {
         let Ok(ticket) = Ticket::try_from(report.ticket) else { return };
         let mut part = report.result.unwrap_or_default();

@@ -16,9 +16,9 @@ use crate::timer::{found, within};
 use crate::watch::{Boxed, stopped};
 use crate::{gate, request};
 
-/// How long a proxy has to answer, in addition to the command's `wait_ms`.
+/// Time for a proxy to respond, in addition to the command's `wait_ms`.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same for a summary. The last periodic report stands in for one that is late.
+/// Time for a proxy to return a summary. If it is late, its last periodic report is used.
 const SUMMARY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time after an election within which proxies find the new leader. A command would miss some of them before.
 const DISCOVERY_TIME: Duration = Duration::from_secs(3);
@@ -66,7 +66,7 @@ impl Operations {
         collect(sent.unwrap_or_default(), SUMMARY_TIMEOUT).await
     }
 
-    /// The commands for one proxy, for as long as this node is the leader.
+    /// Streams the commands for one proxy while this node is the leader.
     pub(super) fn proxy_commands(
         &self,
         mut proxy: v1::WatchProxyCommandsRequest,

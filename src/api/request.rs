@@ -1,4 +1,4 @@
-//! Validation of requests: everything from outside passes here before anything is done with it.
+//! Validation of request fields. All external input passes through here before it is used.
 
 use std::time::Duration;
 
@@ -9,9 +9,9 @@ use quorate_types::{ClusterName, Epoch, MemberName, ParseError, WallMillis};
 
 use crate::error::Error;
 
-/// Longest text of the caller that is kept, in bytes.
+/// Maximum length in bytes of caller-supplied text that is stored.
 const TEXT_BYTES_MAX: usize = 100;
-/// Longest wait for the end of an operation.
+/// Maximum wait for an operation to finish.
 const WAIT_MAX_MS: u32 = 600_000;
 const WAIT_DEFAULT_MS: u32 = 60_000;
 const HEARTBEAT_MIN_MS: u32 = 500;
@@ -25,17 +25,17 @@ pub(super) fn refused(field: &'static str, error: ParseError) -> Error {
     Error::Field { field, value: error.value, problem }
 }
 
-/// The cluster that is asked for.
+/// Parses a cluster name.
 pub(super) fn cluster(name: &str) -> Result<ClusterName, Error> {
     ClusterName::new(name).map_err(|e| refused("cluster", e))
 }
 
-/// The cluster that is asked for; `None` for all.
+/// Parses an optional cluster name. `None` means all clusters.
 pub(super) fn cluster_or_all(name: &str) -> Result<Option<ClusterName>, Error> {
     if name.is_empty() { Ok(None) } else { cluster(name).map(Some) }
 }
 
-/// The member that is asked for; `None` for the best.
+/// Parses an optional target member. `None` means the best candidate.
 pub(super) fn target(name: &str) -> Result<Option<MemberName>, Error> {
     if name.is_empty() {
         return Ok(None);
@@ -43,17 +43,17 @@ pub(super) fn target(name: &str) -> Result<Option<MemberName>, Error> {
     MemberName::new(name).map(Some).map_err(|e| refused("target", e))
 }
 
-/// The member that it is about.
+/// Parses a member name.
 pub(super) fn member(name: &str) -> Result<MemberName, Error> {
     MemberName::new(name).map_err(|e| refused("member", e))
 }
 
-/// The member that it is about; `None` for all.
+/// Parses an optional member name. `None` means all members.
 pub(super) fn member_or_all(name: &str) -> Result<Option<MemberName>, Error> {
     if name.is_empty() { Ok(None) } else { member(name).map(Some) }
 }
 
-/// When something is to be, by the wall clock; `None` where nothing was said.
+/// Parses a future wall-clock time. Returns `None` if the field is unset.
 pub(super) fn later(at_unix_ms: u64, now: WallMillis) -> Result<Option<WallMillis>, Error> {
     let bad = |problem: &str| {
         let (field, value) = ("at_unix_ms", at_unix_ms.to_string());
@@ -67,7 +67,7 @@ pub(super) fn later(at_unix_ms: u64, now: WallMillis) -> Result<Option<WallMilli
     }
 }
 
-/// Refuses what was asked for with an older epoch in mind; 0 is any.
+/// Refuses a request that expects another epoch than the current one. 0 matches any epoch.
 pub(super) fn epoch(expected: u64, agreed: &ClusterState) -> Result<(), Error> {
     let (expected, actual) = (Epoch(expected), agreed.epoch);
     match expected == Epoch(0) || expected == actual {
@@ -76,7 +76,7 @@ pub(super) fn epoch(expected: u64, agreed: &ClusterState) -> Result<(), Error> {
     }
 }
 
-/// How long an operation may take, in milliseconds; 0 for what its kind may.
+/// Validates an operation's deadline in milliseconds. 0 selects the default of its kind.
 pub(super) fn deadline(deadline_ms: u64) -> Result<u64, Error> {
     if deadline_ms <= DEADLINE_MS_MAX {
         return Ok(deadline_ms);
@@ -85,13 +85,13 @@ pub(super) fn deadline(deadline_ms: u64) -> Result<u64, Error> {
     Err(Error::Field { field: "deadline_ms", value: deadline_ms.to_string(), problem })
 }
 
-/// Who asks.
+/// Validates the requester's name, which defaults to `api`.
 pub(super) fn requested_by(text: &str) -> Result<String, Error> {
     if text.is_empty() { Ok("api".to_owned()) } else { printable("requested_by", text) }
 }
 
-/// By what the call is known where it is made again; `None` where it has no name. `request` is all of
-/// it that says what is to be done.
+/// Builds the idempotency token of a call, or `None` if it has no request ID. `request` must
+/// contain every field that determines what is done.
 pub(super) fn token(
     id: &str,
     call: &str,
@@ -100,7 +100,7 @@ pub(super) fn token(
     if id.is_empty() {
         return Ok(None);
     }
-    // FNV-1a: the same on every node.
+    // FNV-1a, which gives the same hash on every node.
     let bytes = call.bytes().chain(request.encode_to_vec());
     let mix = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
     let content = bytes.fold(0xcbf2_9ce4_8422_2325, mix);
@@ -135,25 +135,25 @@ pub(super) fn bounded(
     }
 }
 
-/// How long to wait for the end of an operation.
+/// Parses the time to wait for an operation to finish.
 pub(super) fn wait(timeout_ms: u32) -> Result<Duration, Error> {
     let ms = bounded("timeout_ms", timeout_ms, WAIT_DEFAULT_MS, 1..=WAIT_MAX_MS)?;
     Ok(Duration::from_millis(ms.into()))
 }
 
-/// How often a watch sends at least.
+/// Parses the maximum interval between the messages of a watch.
 pub(super) fn heartbeat(heartbeat_ms: u32) -> Result<Duration, Error> {
     let allowed = HEARTBEAT_MIN_MS..=HEARTBEAT_MAX_MS;
     let ms = bounded("heartbeat_ms", heartbeat_ms, HEARTBEAT_DEFAULT_MS, allowed)?;
     Ok(Duration::from_millis(ms.into()))
 }
 
-/// How many lines of logs at most.
+/// Parses the maximum number of log lines.
 pub(super) fn log_lines(lines: u32) -> Result<usize, Error> {
     Ok(bounded("lines", lines, LOG_LINES_DEFAULT, 1..=LOG_LINES_MAX)? as usize)
 }
 
-/// How many events at most.
+/// Parses the maximum number of events.
 pub(super) fn limit(limit: u32) -> Result<usize, Error> {
     let max = u32::try_from(quorate_domain::state::HISTORY_MAX).unwrap_or(u32::MAX);
     Ok(bounded("limit", limit, max, 1..=max)? as usize)

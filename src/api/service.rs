@@ -1,4 +1,4 @@
-//! The gRPC service: one method each, over [`Source`].
+//! The gRPC service implementation: one method per call, on top of [`Source`].
 
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ pub struct Api {
 }
 
 impl Api {
-    /// The service over `source`. Watches end once `shutdown` is true.
+    /// Creates the service. Watches end once `shutdown` is true.
     pub fn new(source: Arc<dyn Source>, shutdown: Receiver<bool>) -> Self {
         let operations = Operations { source: source.clone(), shutdown: shutdown.clone() };
         Self { source, operations, watches: Arc::new(Semaphore::new(WATCHES_MAX)), shutdown }
@@ -133,7 +133,7 @@ impl ControlPlane for Api {
         let request = request.into_inner();
         let cluster = request::cluster_or_all(&request.cluster)?;
         let heartbeat = request::heartbeat(request.heartbeat_ms)?;
-        // Refused here and not within the stream, so that a client goes on to the leader at once.
+        // Refuse before the stream starts, so that the client moves on to the leader immediately.
         let wanted = Wanted { cluster, from_leader: request.from_leader, glance: request.glance };
         wanted.look(&self.source.view())?;
         let base = self.base()?;

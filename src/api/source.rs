@@ -1,4 +1,4 @@
-//! What the API needs of the node that it runs on.
+//! The interface through which the API accesses the node that it runs on.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,181 +15,176 @@ use tonic::codegen::http;
 
 use crate::clients::Proxies;
 
-/// The node, as the API sees it. Object-safe: the API holds an `Arc<dyn Source>`.
+/// The node as the API sees it. Object-safe, because the API holds it as a trait object.
 #[tonic::async_trait]
 pub trait Source: Send + Sync + 'static {
-    /// Follows what this node knows.
+    /// Subscribes to this node's view.
     fn follow(&self) -> Receiver<Arc<View>>;
-    /// What it knows now.
+    /// Returns the current view.
     fn view(&self) -> Arc<View> {
         self.follow().get()
     }
-    /// Proposes a command and waits until it is applied, and what this node knows has it.
+    /// Proposes a command and waits until it is applied and visible in this node's view.
     async fn propose(&self, command: Command) -> Result<Reply, ProposeError>;
-    /// Returns once this node is confirmed to be the leader by a quorum, after the call began, and
-    /// what it knows has all that was committed before.
+    /// Returns once a quorum has confirmed this node's leadership after the call began, and its
+    /// view contains everything committed before.
     async fn read_barrier(&self) -> Result<(), ProposeError>;
-    /// The state as it is applied here, as the content of a file.
+    /// Serializes the locally applied state as a snapshot file.
     fn snapshot(&self) -> Result<Vec<u8>, ProposeError> {
         Err(ProposeError::Unavailable { why: "this node holds no agreed state".to_owned() })
     }
-    /// Wall-clock time, for histories.
+    /// Returns the wall-clock time, for history events.
     fn wall(&self) -> WallMillis;
-    /// Versions of the other members of the Raft group that answer.
+    /// Returns the versions of the other reachable members of the Raft group.
     async fn versions(&self) -> BTreeMap<NodeId, String> {
         BTreeMap::new()
     }
-    /// What proxies have told this node.
+    /// Returns the reports that proxies have sent to this node.
     fn proxies(&self) -> Arc<Proxies> {
         Arc::default()
     }
-    /// Times that a new node has to have in common with the others.
+    /// Returns the timing settings that a new node must share with the others.
     fn join_terms(&self) -> JoinTerms {
         JoinTerms::default()
     }
-    /// Proposes a command about access and waits until it is applied.
+    /// Proposes an access command and waits until it is applied.
     async fn propose_access(&self, _command: AccessCommand) -> Result<Reply, ProposeError> {
         Err(ProposeError::Unavailable { why: "this node cannot change access".to_owned() })
     }
-    /// Nodes that this one spoke with in clear text lately.
+    /// Returns the nodes with which this one recently communicated without encryption.
     fn plain_nodes(&self) -> Vec<String> {
         Vec::new()
     }
-    /// The certificate by which callers know the nodes of this control plane, as PEM; empty for none.
+    /// Returns the PEM CA certificate with which callers verify this control plane's nodes, or an
+    /// empty string if there is none.
     fn authority(&self) -> String {
         String::new()
     }
-    /// The secret that the nodes share, for one that joins; `None` while it is changed.
+    /// Returns the shared node secret for a joining node, or `None` during a rotation.
     fn secret(&self) -> Option<String> {
         None
     }
-    /// While the secret is changed, the nodes that do not have the new one yet.
+    /// During a secret rotation, returns the nodes that do not have the new secret yet.
     fn new_secret_waits_for(&self) -> Option<Vec<String>> {
         None
     }
-    /// Passes a call on to the controller at this address, and its answer back.
+    /// Forwards a call to the controller at this address and returns its response.
     async fn pass_on(&self, _address: &str, _call: http::Request<Body>) -> http::Response<Body> {
         Status::unavailable("this node passes no calls on").into_http()
     }
-    /// A connection to another node, for a call in the name of this one.
+    /// Returns a channel to another node, authenticated as this node.
     ///
     /// # Errors
-    /// The address is none.
+    /// The address is invalid.
     fn connection(&self, address: &str) -> Result<quorate_net::Channel, quorate_net::Error> {
         Err(quorate_net::Error::Address { address: address.to_owned() })
     }
-    /// What this node says of itself.
+    /// Describes this node and its host.
     async fn describe(&self) -> Described {
         Described::default()
     }
-    /// Opens the logs of this node.
+    /// Opens this node's logs.
     ///
     /// # Errors
-    /// Why they cannot be read.
+    /// Returns the reason if they cannot be read.
     fn read_logs(&self, _of: LogsOf) -> Result<Box<dyn LogReader>, String> {
         Err("this node shows no logs".to_owned())
     }
-    /// Proposes a command about the nodes and waits until it is applied.
+    /// Proposes a node membership command and waits until it is applied.
     async fn propose_nodes(&self, _command: NodesCommand) -> Result<Reply, ProposeError> {
         Err(ProposeError::Unavailable { why: "this node cannot change nodes".to_owned() })
     }
 }
 
-/// What is wanted of the logs of a node.
+/// Selects log lines of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogsOf {
-    /// Of PostgreSQL only that of this member.
+    /// Restricts PostgreSQL server logs to this member.
     pub member: Option<(ClusterName, MemberName)>,
-    /// The log of the daemon.
+    /// Whether to include the daemon's log.
     pub daemon: bool,
-    /// Those of PostgreSQL.
+    /// Whether to include PostgreSQL server logs.
     pub postgres: bool,
-    /// Only lines from this time on, in milliseconds since 1970.
+    /// Earliest timestamp, in Unix milliseconds.
     pub since_ms: u64,
-    /// At most so many of the last lines.
+    /// Maximum number of most recent lines.
     pub lines: usize,
 }
 
-/// Reads logs.
+/// Incremental reader of a node's logs.
 #[tonic::async_trait]
 pub trait LogReader: Send {
-    /// The end of the logs, and with each further call what was logged since.
+    /// Returns the tail of the logs on the first call, and the new lines on each later call.
     async fn read(&mut self) -> LogPart;
 }
 
-/// A part of logs.
+/// A batch of log lines.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogPart {
-    /// In order of time.
+    /// Lines in chronological order.
     pub lines: Vec<LoggedLine>,
-    /// What is missing and why, as sentences.
+    /// Sentences that explain what is missing and why.
     pub notes: Vec<String>,
 }
 
-/// A line of a log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LoggedLine {
-    /// When it was written, in milliseconds since 1970; 0 where nothing tells.
+    /// Timestamp in Unix milliseconds, or 0 if unknown.
     pub at_ms: u64,
-    /// Whose PostgreSQL has written it, as cluster/member; empty for the daemon.
+    /// The member whose PostgreSQL wrote the line, as `cluster/member`. Empty for the daemon.
     pub member: String,
-    /// Without its end.
+    /// The line without its terminator.
     pub text: String,
 }
 
-/// What a node says of itself and of its machine.
+/// Description of a node and its host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Described {
-    /// The version of its program.
+    /// Version of the binary.
     pub version: String,
-    /// When its daemon was started, in milliseconds since 1970.
+    /// Start time of the daemon, in Unix milliseconds.
     pub started_ms: u64,
-    /// Its configuration file as it is now; empty where that cannot be read.
+    /// Current content of the configuration file, or empty if it cannot be read.
     pub configuration: String,
-    /// Where it works.
+    /// File systems of the directories that the node uses.
     pub file_systems: Vec<FileSystem>,
-    /// What else is known of the machine, by name.
+    /// Other facts about the host, by name.
     pub facts: Vec<(String, String)>,
 }
 
-/// The file system of a directory.
+/// Usage of the file system that holds a directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FileSystem {
-    /// The directory.
     pub path: String,
-    /// Bytes that can still be written.
     pub free_bytes: u64,
-    /// Bytes in all.
     pub total_bytes: u64,
-    /// Why that is not known; else empty.
+    /// Reason why the usage is unknown, or empty.
     pub problem: String,
 }
 
-/// Times that all nodes have in common, by their keys; milliseconds where the key says so.
+/// Timing settings that all nodes share, by option name. Values are in milliseconds where the name
+/// says so.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct JoinTerms {
-    /// Of section `[raft]`.
+    /// Options of the `[raft]` section.
     pub raft: BTreeMap<String, u64>,
-    /// Of section `[timing]`.
+    /// Options of the `[timing]` section.
     pub timing: BTreeMap<String, u64>,
 }
 
-/// Why a proposal or a barrier gave no answer.
+/// Failure of a proposal or a read barrier.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// This node is not the leader. Nothing was proposed.
     #[error("this node is not the leader of the control plane")]
     NotLeader {
-        /// Who is, where known.
+        /// The current leader, if known.
         leader: Option<Controller>,
     },
-    /// It was proposed, and nobody knows yet whether it will be applied.
+    /// The command was proposed, but it is not known yet whether it will be applied.
     #[error("the outcome is unknown")]
     Unknown,
     /// Nothing was proposed.
     #[error("the control plane is not available: {why}")]
-    Unavailable {
-        /// Why.
-        why: String,
-    },
+    Unavailable { why: String },
 }

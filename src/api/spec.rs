@@ -1,4 +1,4 @@
-//! The specification of a cluster: shown, checked, and changed by compare-and-set.
+//! API calls that read and validate the cluster configuration, and update it by compare-and-set.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,8 +19,8 @@ use crate::status::find;
 use crate::timer::found;
 use crate::{convert, request};
 
-/// How long a changed parameter waits for a leader that was elected a moment ago: a member that runs tells it within
-/// a second or two what its PostgreSQL takes.
+/// Time that a parameter change waits for the settings catalog on a newly elected leader. A running
+/// member reports it within a second or two.
 const CATALOGUE: Duration = Duration::from_secs(3);
 
 impl Operations {
@@ -62,7 +62,7 @@ impl Operations {
         let mut revisions: Vec<v1::SpecRevision> =
             cluster.spec_history.iter().map(convert::spec_revision).collect();
         if revisions.is_empty() {
-            // It was never changed.
+            // The spec has never been changed.
             revisions.push(v1::SpecRevision {
                 revision: cluster.spec_revision,
                 requested_by: "the configuration of a node".to_owned(),
@@ -91,7 +91,7 @@ impl Operations {
                 Error::Field { field, value, problem: problem.to_owned() }
             })?;
         let expect_revision = request.expect_revision;
-        // The revision first: whoever looked at an old one is told so, and not what else is wrong.
+        // Check the revision first, so that a caller with a stale one gets that error and no other.
         apply::check_spec(cluster, expect_revision, &spec)?;
         let mut members: BTreeSet<_> = cluster.members.keys().collect();
         members.extend(&cluster.spec.bootstrap_members);
@@ -106,7 +106,7 @@ impl Operations {
         if state.level < spec.level() {
             return Err(AccessProblem::OldNodes.into());
         }
-        // Before there is data no server runs that could say whether it encrypts.
+        // Until there is data, no server runs that could report whether it supports TLS.
         let has_servers = cluster.phase != Phase::AwaitingMembers;
         if spec.encryption_required && !cluster.spec.encryption_required && has_servers {
             let seen = view.clusters.get(&name).map(|c| &c.observations);
@@ -142,15 +142,15 @@ fn no_revision(cluster: &ClusterState, revision: u64) -> Error {
     quorate_domain::Rejection::NoSuchRevision { revision, kept }.into()
 }
 
-/// The parameters that have another value in `new`.
+/// Returns the parameters whose value differs in `new`.
 fn changed<'a>(old: &ClusterSpec, new: &'a ClusterSpec) -> Vec<(&'a String, &'a String)> {
     new.parameters.iter().filter(|(k, v)| old.parameters.get(*k) != Some(v)).collect()
 }
 
-/// Judges the changed parameters by what PostgreSQL of the cluster knows.
+/// Validates the changed parameters against the settings catalog of the cluster's PostgreSQL.
 ///
-/// Where the leader has no catalogue, the call is refused rather than let through: then nothing runs, and a typing
-/// error that is found at the next restart costs more than trying again.
+/// Without a catalog the call is refused. No server is running then, and a typo that is found at
+/// the next restart costs more than a retry.
 fn check_parameters(
     name: &ClusterName,
     old: &ClusterSpec,
@@ -172,7 +172,8 @@ fn check_parameters(
     refuse(changed.iter().filter_map(judge).collect())
 }
 
-/// Members that would get in nobody, and nowhere.
+/// Reports members without TLS, which could neither accept nor make connections once encryption is
+/// required.
 fn plain_members(seen: &Observations) -> Option<Problem> {
     let plain = seen.members.iter().filter(|(_, seen)| !seen.report.settings.encrypts);
     let plain: Vec<String> = plain.map(|(member, _)| member.to_string()).collect();
@@ -184,7 +185,7 @@ fn plain_members(seen: &Observations) -> Option<Problem> {
     })
 }
 
-/// A library that a start, or every new session, would fail for.
+/// Reports a missing library that would make a start, or every new session, fail.
 fn missing_library(missing: &libraries::Missing) -> Problem {
     let members: Vec<_> = missing.members.iter().map(ToString::to_string).collect();
     let key = format!("parameters.{}", missing.setting);

@@ -57,7 +57,7 @@ mod tests {
         messages.find(|message| message.name() == "ClusterSpec").unwrap().field
     }
 
-    /// The message as a client sends it that knows the fields up to `field_max`.
+    /// Returns the message as sent by a client that knows the fields up to `field_max`.
     fn sent_by_old_client(spec: &ClusterSpec, field_max: i32) -> v1::ClusterSpec {
         use prost::encoding::{DecodeContext, decode_key, skip_field};
         let bytes = convert::spec(spec).encode_to_vec();

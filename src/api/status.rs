@@ -1,4 +1,4 @@
-//! Puts a status together from what the node knows.
+//! Builds the `GetStatus` response from the node's view.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::convert::{self, Seen, millis};
 use crate::doctor::Examined;
 use crate::error::Error;
 
-/// The cluster of that name in `state`.
+/// Looks up a cluster by name.
 pub(super) fn find<'a>(
     state: &'a ControlState,
     name: &ClusterName,
@@ -23,8 +23,8 @@ pub(super) fn find<'a>(
     })
 }
 
-/// The status of one cluster or of all, as this node knows it; where asked for with what a person looks
-/// for first.
+/// Returns the status of one or all clusters as this node sees it, optionally with summaries and
+/// findings.
 pub(super) fn status(
     view: &Arc<View>,
     only: Option<&ClusterName>,
@@ -96,7 +96,7 @@ fn plain(view: &View, only: Option<&ClusterName>) -> Result<v1::Status, Error> {
     })
 }
 
-/// The same status without what changes by the mere passing of time.
+/// Returns the status without the values that change merely as time passes.
 pub(super) fn timeless(status: &v1::Status) -> v1::Status {
     let mut status = status.clone();
     status.at_unix_ms = 0;
@@ -105,7 +105,7 @@ pub(super) fn timeless(status: &v1::Status) -> v1::Status {
     }
     for cluster in &mut status.clusters {
         cluster.lease_age_ms = cluster.lease_age_ms.map(|_| 0);
-        // It says for how long something lasts, and of what the other fields say.
+        // The text contains durations, and otherwise repeats other fields.
         cluster.summary.clear();
         if let Some(backups) = &mut cluster.backups {
             (backups.until_unix_ms, backups.behind_ms) = (None, None);
@@ -117,7 +117,7 @@ pub(super) fn timeless(status: &v1::Status) -> v1::Status {
         }
         for member in &mut cluster.members {
             member.report_age_ms = member.report_age_ms.map(|_| 0);
-            // In whole seconds: proxies route by it.
+            // Keep whole seconds, because proxies route by this value.
             if let Some(following) = &mut member.following {
                 following.lag_ms /= 1000;
             }

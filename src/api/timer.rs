@@ -1,16 +1,17 @@
-//! Waiting. The API is served by tonic, which runs on tokio and on nothing else, and nothing that
-//! decides is in it: so it may use tokio's timers. They are here, and nowhere else in the API.
+//! Sleep, timeout and polling helpers.
+//!
+//! The API may use tokio's timers, because tonic runs only on tokio and the API makes no decisions.
+//! All such uses are in this module.
 
 #![allow(clippy::disallowed_methods)]
 
 use std::time::Duration;
 
-/// Ends `d` after this call.
 pub(super) fn sleep(d: Duration) -> tokio::time::Sleep {
     tokio::time::sleep(d)
 }
 
-/// What `look` finds, asked again every `pause`; `None` where there is nothing for as long as `limit`.
+/// Polls the closure at the given interval until it returns a value. Returns `None` after `limit`.
 pub(super) async fn found<T>(
     pause: Duration,
     limit: Duration,
@@ -27,7 +28,7 @@ pub(super) async fn found<T>(
     within(limit, found).await
 }
 
-/// The result of `future`, or `None` where it takes longer than `limit`.
+/// Returns the result of `future`, or `None` if it takes longer than `limit`.
 pub(super) async fn within<F: Future>(limit: Duration, future: F) -> Option<F::Output> {
     tokio::time::timeout(limit, future).await.ok()
 }

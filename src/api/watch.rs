@@ -1,4 +1,5 @@
-//! Streams: status and history as they change. Each holds one of a bounded number of permits.
+//! Streaming calls that follow the status and the event history. Each stream holds one of a limited
+//! number of permits.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -20,15 +21,16 @@ use crate::source::Source;
 use crate::status::{find, status, timeless};
 use crate::timer::sleep;
 
-/// A stream of messages of the API.
+/// A stream of API responses.
 pub(super) type Boxed<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// How often is looked at what the leader sees, since nobody is told of its changes.
+/// Poll interval for the leader's observations, which send no change notifications.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Least time between two messages of a status watch, so that a burst of changes becomes one.
+/// Minimum time between two messages of a status watch, so that a burst of changes becomes one
+/// message.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// What every stream holds.
+/// Resources that every stream holds.
 pub(super) struct Base {
     pub(super) source: Arc<dyn Source>,
     pub(super) shutdown: watch::Receiver<bool>,
@@ -41,24 +43,24 @@ impl Base {
     }
 }
 
-/// Ends when the node shuts down. A node that forgot its side of the channel is gone, too.
+/// Completes when the node shuts down or drops its end of the channel.
 pub(super) async fn stopped(shutdown: &mut watch::Receiver<bool>) {
     // An error means that the sender is gone.
     let _ = shutdown.wait_for(|stop| *stop).await;
 }
 
-/// What a watch of the status is about.
+/// Parameters of a status watch.
 pub(super) struct Wanted {
-    /// The cluster; `None` for all.
+    /// The cluster, or `None` for all.
     pub(super) cluster: Option<ClusterName>,
     /// Whether only the leader may answer.
     pub(super) from_leader: bool,
-    /// Whether what a person looks for first is told, too.
+    /// Whether to include summaries and findings.
     pub(super) glance: bool,
 }
 
 impl Wanted {
-    /// The status, where this node may answer.
+    /// Returns the status if this node may answer.
     pub(super) fn look(&self, view: &Arc<View>) -> Result<v1::Status, Error> {
         if self.from_leader {
             led_here(view)?;
@@ -73,13 +75,14 @@ struct StatusWatch {
     wanted: Wanted,
     heartbeat: Duration,
     due: Pin<Box<dyn Future<Output = ()> + Send>>,
-    /// Ends a pause after the last change. The first one after a while is told at once: proxies wait for it.
+    /// Completes one debounce interval after the last change. The first change after a quiet period
+    /// is sent immediately, because proxies wait for it.
     paused: Pin<Box<dyn Future<Output = ()> + Send>>,
     last: Option<v1::Status>,
     over: bool,
 }
 
-/// Status at once, whenever it changes, and after each heartbeat.
+/// Streams the status: immediately, on every change, and at each heartbeat.
 pub(super) fn statuses(
     base: Base,
     wanted: Wanted,
@@ -138,7 +141,7 @@ struct HistoryWatch {
     over: bool,
 }
 
-/// Events after that number, and all that follow.
+/// Streams the events with an ID above `after`, including future ones.
 pub(super) fn events(
     base: Base,
     cluster: ClusterName,

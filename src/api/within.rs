@@ -1,6 +1,7 @@
-//! Calls of the API from within the process: for the page of the browser, which speaks no gRPC.
+//! In-process API client for the web UI, since browsers do not speak gRPC.
 //!
-//! They pass the same gate as all others, which judges who calls, and takes them to the leader.
+//! Its calls pass through the same authentication layer as all others, which also forwards them to
+//! the leader.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -25,10 +26,10 @@ use crate::service::Api;
 use crate::source::Source;
 use crate::{LEADER_HEADER, REQUEST_BYTES_MAX};
 
-/// Largest answer that is read, in bytes: a status of thousands of clusters.
+/// Maximum response size in bytes, enough for the status of thousands of clusters.
 const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// The API, as somebody calls it.
+/// An in-process connection to the API with a caller's identity.
 #[derive(Clone)]
 pub struct Within {
     source: Arc<dyn Source>,
@@ -39,7 +40,7 @@ pub struct Within {
 }
 
 impl Within {
-    /// As this process calls it, which runs as `user`.
+    /// Creates a client with the identity of this process, which runs as `user`.
     pub fn new(source: Arc<dyn Source>, shutdown: Receiver<bool>, user: u32) -> Self {
         let api = ControlPlaneServer::new(Api::new(source.clone(), shutdown))
             .max_decoding_message_size(REQUEST_BYTES_MAX);
@@ -48,10 +49,11 @@ impl Within {
         Self { source, gate, peer, key: None, node: None }
     }
 
-    /// The same as the holder of `key` calls it from `address`, over an encrypted connection.
+    /// Returns a client that calls with this API token, as if from `address` over an encrypted
+    /// connection.
     ///
     /// # Errors
-    /// It cannot be a key.
+    /// The token is not a valid header value.
     pub fn holding(&self, key: &str, address: Option<SocketAddr>) -> Result<Self, Status> {
         let key = format!("Bearer {key}").parse::<http::HeaderValue>();
         let mut key = key.map_err(|_| Error::from(Denied::Key))?;
@@ -60,29 +62,29 @@ impl Within {
         Ok(Self { peer, key: Some(key), ..self.clone() })
     }
 
-    /// Whose a key is, and what it opens.
+    /// Returns the name and role of an API token.
     ///
     /// # Errors
-    /// It opens nothing.
+    /// The token is unknown or has expired.
     pub fn holder(&self, key: &str) -> Result<(String, Role), Denied> {
         gate::holder(&self.source.view().state.access, key, self.source.wall())
     }
 
-    /// A client of this node itself.
+    /// Returns a gRPC client for this node.
     pub fn here(&self) -> ControlPlaneClient<Self> {
         ControlPlaneClient::new(self.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
     }
 
-    /// Wall-clock time.
+    /// Returns the wall-clock time.
     pub fn wall(&self) -> WallMillis {
         self.source.wall()
     }
 
-    /// Makes a call of which only the leader knows the answer, wherever it is. It is made again only where
-    /// nothing was done.
+    /// Makes a call at the leader, wherever it is. The call is retried only after a refusal that
+    /// changed nothing.
     ///
     /// # Errors
-    /// It was refused, or there is no leader.
+    /// The call was refused, or there is no leader.
     pub async fn at_leader<R: Clone, T, F, Fut>(
         &self,
         request: R,
@@ -113,7 +115,7 @@ impl Within {
     }
 }
 
-/// Whether another node is to be asked, since this one leads nothing.
+/// Checks whether the node refused the call because it is not the leader.
 fn is_elsewhere(status: &Status) -> bool {
     let infos = details::decode(status.details());
     status.code() == Code::Unavailable && infos.iter().any(|info| info.rule == "leader.here")

@@ -1,23 +1,11 @@
-//! Base backups: the files of a running PostgreSQL, in an object store.
+//! Base backups: copies the files of a running PostgreSQL to an object store.
 //!
-//! Files are read directly, between the beginning and the end of a backup that PostgreSQL knows of, by several threads.
-//! What has not changed since the last backup is referred to, so a backup is complete to its reader and costs what is
-//! new. One that was interrupted leaves packs behind, which the next one finds.
+//! Several threads read the files directly while PostgreSQL is in backup mode. Blocks that are
+//! unchanged since the last backup are referenced instead of stored, so every backup restores like
+//! a full one but costs only the new data. The next backup reuses the packs of an interrupted one.
 //!
-//! ```text
-//!   server    the session in which PostgreSQL knows of the backup
-//!   scan      what of a data directory belongs to it
-//!   known     what sites have already
-//!   index     the files of the previous backup, in little memory
-//!   work      threads that read, compare, seal and write
-//!   read      parts of files while somebody writes to them
-//!   page      checksums and positions of PostgreSQL's pages
-//!   part      the list of blocks of one part of a file
-//!   pack      objects with blocks and such lists
-//!   manifest  the complete list of one backup, written last
-//!   pace      how fast, and before whom
-//!   bytes     numbers and texts as packs keep them
-//! ```
+//! Blocks and their lists are stored in packs. The manifest lists the whole backup and is written
+//! last.
 
 mod bytes;
 mod index;
@@ -55,57 +43,55 @@ use self::server::Server;
 use self::work::{Done, Run};
 use crate::{Seal, Sites};
 
-/// How often the session is asked whether the backup still makes sense.
+/// Interval between checks that the backup session is alive and the server's role is unchanged.
 const CHECK: Duration = Duration::from_secs(5);
 
-/// Why there is no backup.
+/// Failure of a base backup.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Something with the sites.
+    /// A repository operation failed.
     #[error(transparent)]
     Site(#[from] crate::Error),
-    /// PostgreSQL refused something, or is gone.
+    /// PostgreSQL refused a command, or the connection was lost.
     #[error("PostgreSQL does not let a backup be taken: {0}")]
     Server(String),
-    /// The standby became the primary.
     #[error("the standby was promoted while the backup was taken: order it again")]
     Promoted,
-    /// A file cannot be read.
     #[error(transparent)]
     Unreadable(#[from] Unreadable),
-    /// Something that earlier backups have in common with this one is gone.
+    /// A pack that this backup shares with earlier ones was deleted.
     #[error("{pack} was removed while the backup was taken: order it again")]
-    Removed {
-        /// The object.
-        pack: String,
-    },
-    /// Nobody waits for it any more.
+    Removed { pack: String },
+    /// The backup was canceled.
     #[error("the backup was given up")]
     Stopped,
 }
 
-/// What backup is wanted.
+/// Parameters of a base backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Job {
     /// The data directory of the server.
     pub data: PathBuf,
-    /// The user that the server runs as, with whose permissions its files are read.
+    /// The server's OS user, with whose permissions the files are read.
     pub user: OsUser,
-    /// What the backup is called.
+    /// The backup label.
     pub label: String,
-    /// Whether a checkpoint is made at once. Without it the disk is spared, and it begins minutes later.
+    /// Whether to request an immediate checkpoint. A spread checkpoint reduces disk load but delays
+    /// the start by minutes.
     pub fast: bool,
-    /// How many threads read and compress. Each takes 20 MB of memory.
+    /// Number of threads that read and compress. Each uses 20 MB of memory.
     pub threads: usize,
-    /// Bytes that are read in a second, at most.
+    /// Limit of the read rate.
     pub bytes_per_second: Option<u64>,
-    /// Whether files are read that nobody has written to since the last backup. It finds pages that a disk has spoiled.
+    /// Whether to also read files that are unchanged since the last backup. This detects pages
+    /// corrupted by the disk.
     pub read_all: bool,
-    /// Whether nothing is referred to that is there already: after a restore has found it damaged.
+    /// Whether to store all data again without deduplication, for use after a restore has found
+    /// damage.
     pub anew: bool,
 }
 
-/// Tells the threads to end.
+/// Stops the worker threads when dropped.
 struct Guard(Arc<AtomicBool>);
 
 impl Drop for Guard {
@@ -114,10 +100,10 @@ impl Drop for Guard {
     }
 }
 
-/// Takes a backup of the server that `client` is a session of. The session ends with it.
+/// Takes a base backup of the server that `client` is connected to, and closes the connection.
 ///
 /// # Errors
-/// There is no backup. What has been written is found by the next one.
+/// No backup was created. The next attempt reuses what was uploaded.
 pub async fn take(
     job: &Job,
     client: Client,
@@ -171,7 +157,7 @@ pub async fn take(
         runtime: Handle::current(),
     });
     let done = work(&run, job.threads.max(1), &server).await?;
-    // The control file is read last: a standby is consistent where it says so.
+    // The control file is read last, because it holds a standby's consistency point.
     let (reader, path) = (Arc::clone(&run), control.clone());
     let last = tokio::task::spawn_blocking(move || reader.control(&path));
     let (bytes, place) = last.await.map_err(|_| Error::Stopped)??;
@@ -188,10 +174,10 @@ pub async fn take(
         return Err(Error::Removed { pack: pack::name(&gone.id) });
     }
     let doubts = std::mem::take(&mut *run.doubts.lock().unwrap_or_else(PoisonError::into_inner));
-    // What was known of every file is not kept beside the new list.
+    // Free the deduplication index before the new manifest is serialized.
     let id = run.id.clone();
     drop((run, there));
-    // What the log has is written whole when it is replayed.
+    // Replay restores pages that were changed within the backup's WAL from full-page images.
     let repaired = |lsn: Lsn| begun.start <= lsn && lsn <= ended.stop;
     let damaged = doubts.into_iter().filter(|(_, lsn)| !repaired(*lsn)).map(|(page, _)| page);
     let summary = Summary {
@@ -217,7 +203,7 @@ pub async fn take(
     Ok(manifest.summary)
 }
 
-/// Runs the threads, and looks after the session meanwhile.
+/// Runs the worker threads and checks the backup session meanwhile.
 async fn work(run: &Arc<Run>, threads: usize, server: &Server<'_>) -> Result<Vec<Done>, Error> {
     let (tell, mut told) = mpsc::channel(threads);
     for _ in 0..threads {
@@ -227,7 +213,7 @@ async fn work(run: &Arc<Run>, threads: usize, server: &Server<'_>) -> Result<Vec
             if done.is_err() {
                 own.stop.store(true, Ordering::Relaxed);
             }
-            // Whoever waited may be gone.
+            // The receiver may be gone.
             let _ = tell.blocking_send(done);
         };
         let thread = std::thread::Builder::new().name("backup".to_owned()).spawn(work);
@@ -239,7 +225,7 @@ async fn work(run: &Arc<Run>, threads: usize, server: &Server<'_>) -> Result<Vec
         tokio::select! {
             told = told.recv() => match told {
                 Some(Ok(some)) => done.push(some),
-                // Others end because of the one that failed.
+                // The other threads stop because of the failed one, so prefer its error.
                 Some(Err(error)) if matches!(failed, None | Some(Error::Stopped)) => failed = Some(error),
                 Some(Err(_)) => {}
                 None => break,
@@ -254,12 +240,12 @@ async fn work(run: &Arc<Run>, threads: usize, server: &Server<'_>) -> Result<Vec
     }
 }
 
-/// Writes into the list where everything is that was read.
+/// Records in the entries where each part that was read is stored.
 fn merge(entries: &mut Vec<Entry>, done: Vec<Done>) {
     let gone: BTreeSet<u32> = done.iter().flat_map(|done| done.gone.iter().copied()).collect();
     let mut files: Vec<&mut Entry> =
         entries.iter_mut().filter(|e| matches!(e.kind, Kind::File { .. })).collect();
-    // How long a file is turns out when it is read.
+    // A file's final length is known only after it has been read.
     let mut lengths: BTreeMap<u32, u64> = BTreeMap::new();
     for (file, nth, length, place) in done.iter().flat_map(|done| &done.parts) {
         let Kind::File { parts, .. } = &mut files[*file as usize].kind else { continue };
@@ -284,7 +270,7 @@ fn merge(entries: &mut Vec<Entry>, done: Vec<Done>) {
     });
 }
 
-/// The packs that these entries need, which refer to them by their new numbers from now on.
+/// Returns the packs that the entries need, and renumbers the entries' references to match.
 fn needed(entries: &mut [Entry], packs: Packs) -> Vec<Pack> {
     let mut numbers: BTreeMap<u32, u32> = BTreeMap::new();
     let mut places: Vec<&mut Place> = Vec::new();
@@ -306,7 +292,7 @@ fn needed(entries: &mut [Entry], packs: Packs) -> Vec<Pack> {
     }
     let pack = |old: &u32| {
         let mut pack = packs.all[*old as usize].clone();
-        // Of one that has only blocks nobody asks for the contents.
+        // The table of contents of a pack that supplies only blocks is never read.
         pack.needs.retain(|_| own.contains(old));
         pack.needs.iter_mut().for_each(|need| *need = numbers[need]);
         pack
@@ -314,7 +300,7 @@ fn needed(entries: &mut [Entry], packs: Packs) -> Vec<Pack> {
     numbers.keys().map(pack).collect()
 }
 
-/// A name that sorts after those of all earlier backups, also where a clock went back.
+/// Returns a backup ID that sorts after all earlier ones, even if the clock went backward.
 fn new_id(at: WallMillis, newest: Option<&str>) -> String {
     let random = || {
         let mut bytes = [0; 2];
@@ -328,7 +314,7 @@ fn new_id(at: WallMillis, newest: Option<&str>) -> String {
     };
     let id = format!("{}-{:04x}", named(at.0 / 1000), random());
     match newest {
-        // Its name with something behind it sorts after it.
+        // Appending a suffix makes the ID sort after the newest one.
         Some(newest) if *newest >= *id => format!("{newest}{:04x}", random()),
         _ => id,
     }

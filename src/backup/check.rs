@@ -1,12 +1,5 @@
-//! Checks repositories without a restore: every object that a backup or the WAL needs has to exist,
+//! Checks repositories without a restore: every object that a backup or the WAL needs must exist,
 //! authenticate and decompress in each of them. A bad copy is repaired from another repository.
-//!
-//! ```text
-//!   object    validates one copy of an object, and merges damaged copies of a pack
-//!   retained  which objects every repository should have
-//!   scan      reads all objects, a few at a time, and repairs them
-//!   report    the result, as it is shown and stored
-//! ```
 
 mod object;
 mod report;
@@ -30,7 +23,7 @@ use crate::restore::{Target, find};
 use crate::trial::Verification;
 use crate::{Error, Sites};
 
-/// What to check, and how.
+/// Options of a repository check.
 #[derive(Debug, Clone)]
 pub struct Options {
     /// The indexes of the repositories to read. The others are only listed, and supply repairs.
@@ -58,17 +51,17 @@ impl Options {
     }
 }
 
-/// The indexes of the repositories that respond.
+/// Returns the indexes of the repositories that respond.
 pub async fn reachable(sites: &Sites) -> BTreeSet<usize> {
     let probes = (0..sites.names().len()).map(|index| sites.read_copy(index, scan::IDENTITY));
     let probes = join_all(probes).await.into_iter().enumerate();
     probes.filter_map(|(index, probe)| probe.is_ok().then_some(index)).collect()
 }
 
-/// Checks the repositories of a cluster. `place` has all of them, reachable or not.
+/// Checks the repositories of a cluster. The caller passes all of them, reachable or not.
 ///
 /// # Errors
-/// No repository responds. Damage, and a single repository that fails, are in the report.
+/// No repository responds. Damage, and the failure of a single repository, are part of the report.
 pub async fn check(place: &Place, options: &Options, progress: &Progress) -> Result<Report, Error> {
     // With an outdated key, newer objects would all look damaged.
     place.keys.require_newest()?;
@@ -140,7 +133,7 @@ pub async fn check(place: &Place, options: &Options, progress: &Progress) -> Res
     Ok(report)
 }
 
-/// The consequences of these bad objects for a restore.
+/// Returns the effect of these bad objects on a restore.
 async fn damage_of(
     place: &Place,
     bad: &BTreeSet<String>,
@@ -167,7 +160,7 @@ async fn damage_of(
     Ok(known)
 }
 
-/// What one repository alone can restore.
+/// Returns the ranges that one repository can restore on its own.
 async fn ranges(
     alone: &Place,
     bad: &BTreeSet<String>,
@@ -179,7 +172,7 @@ async fn ranges(
     Ok(catalog.ranges().into_iter().map(TimeRange::from).collect())
 }
 
-/// WAL that is missing from all repositories. No listing names such an object.
+/// Describes WAL that is missing from all repositories, which no listing can reveal.
 fn wal_problems(catalog: &Catalog, retained: &Retained, retention: Duration) -> Vec<String> {
     let mut problems = Vec::new();
     let retention = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);

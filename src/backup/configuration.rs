@@ -1,7 +1,8 @@
-//! The cluster configuration in the repository: one sealed object for each version.
+//! Stores the cluster configuration in the repository, as one encrypted object per version.
 //!
-//! A name starts with the epoch and the revision, so the greatest name is the current version whatever the clocks
-//! say, and a deposed primary cannot supersede it. Versions are small and are never expired.
+//! An object name starts with the epoch and the revision, so the greatest name is the current
+//! version regardless of clocks, and a deposed primary cannot supersede it. Versions are small and
+//! never expire.
 
 use quorate_domain::specification::StoredSpec;
 use quorate_types::Epoch;

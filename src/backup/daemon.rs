@@ -1,26 +1,11 @@
-//! The process `hanode backup`, and what `hactl` does about backups on the machine where it runs.
+//! The `hanode backup` process, and the backup operations that `hactl` runs on the local host.
 //!
-//! Owns the way from the configuration to the crate of backups, and a recovery from them. Nothing that a node needs to
-//! renew a lease or to fence runs in it, and it needs no control plane: what it has to know, the member's server says.
-//!
-//! ```text
-//!   beside   directories beside the data
-//!   command  base backups by a tool of the operator's
-//!   trial    a restore beside the data, to see whether all is well
-//!   recover  a restored data directory replays the log up to a target
-//!   signals  the refresh token from the control plane, and the end of the process
-//!   spool    its directory beside the data, and whether it still runs
-//!   fetch    how its PostgreSQL gets the log: `hanode fetch-log`
-//!   follow   the data of a member whose cluster another data centre leads
-//!   stream   how that gets the log from the primary there
-//!   hot_standby, replay_state, polling   its server's settings, its lag, and when it polls the repository
-//!   promotion      the test start before a promotion takes the repositories over
-//!   configuration  the cluster configuration in the repository
-//!   copy     the data of a new member, instead of a copy of another one: `hanode copy`
-//!   tool     the same by a tool of the operator's
-//! ```
+//! This module builds the backup crate's inputs from the configuration. Its submodules implement
+//! recovery, test restores, cloning from backups and standby clusters. Nothing that a node needs to
+//! renew a lease or to fence runs in this process. It does not depend on the control plane: it gets
+//! the state it needs from the member's server.
 
-// It talks to real servers and files only.
+// This module only uses real servers and files, so it is not simulated.
 #![allow(clippy::disallowed_methods)]
 
 mod beside;
@@ -61,62 +46,53 @@ use crate::retention::Counts;
 use command::Order;
 use follow::Follower;
 
-/// The user that members are asked as, where the one without a password is not let in.
+/// Fallback user for connecting to members if the passwordless login is rejected.
 const SUPERUSER: &str = "postgres";
-/// Where memory runs out, this process ends before anything that a lease needs.
+/// OOM score adjustment, so that the kernel kills this process before any that a lease depends on.
 const OOM_SCORE: &str = "500";
 
-/// Why backups cannot be looked after.
+/// An error in setting up the backup process.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The file says nothing of backups.
     #[error("{file}: has no section [backup]: add one, with [[backup.site]]")]
-    NoBackup {
-        /// The file.
-        file: String,
-    },
+    NoBackup { file: String },
     /// The secret or a password cannot be read.
     #[error("{0}")]
     Secret(quorate_config::Problem),
-    /// The printed key cannot be read.
+    /// The exported encryption key cannot be read.
     #[error("{}: {why}", file.display())]
-    Key {
-        /// Its file.
-        file: PathBuf,
-        /// Why.
-        why: String,
-    },
-    /// A password cannot be used.
+    Key { file: PathBuf, why: String },
+    /// A password is invalid.
     #[error(transparent)]
     Password(#[from] quorate_postgres::credentials::Error),
-    /// The user of a member's server cannot be used.
+    /// The OS user of a member's server is invalid.
     #[error(transparent)]
     User(#[from] os_user::Error),
-    /// The sites.
+    /// A repository error.
     #[error(transparent)]
     Site(#[from] crate::Error),
 }
 
-/// Where the backups of this file go.
+/// Opens the configured repositories.
 ///
 /// # Errors
-/// Nowhere, or settings are wrong.
+/// No repository is configured, or the settings are invalid.
 pub fn sites(backup: &quorate_config::Backup) -> Result<Sites, Error> {
     Ok(Sites::open(&backup.sites, backup.write_sites)?)
 }
 
-/// The key as it was printed, in a file.
+/// Reads an exported encryption key from a file.
 ///
 /// # Errors
-/// It cannot be read.
+/// The file is missing or cannot be read.
 pub fn key(file: &Path) -> Result<String, Error> {
     let error = |why: String| Error::Key { file: file.to_owned(), why };
     let text = small_file::read(file).map_err(|e| error(e.to_string()))?;
     text.ok_or_else(|| error("there is no such file".to_owned()))
 }
 
-/// Where a process of this node asks the control plane: through the socket of the node, and while that is away the
-/// controllers, which may answer.
+/// Returns the control plane endpoints for a process on this node: the node's socket first, then
+/// the controllers as a fallback.
 pub fn endpoints(config: &Config) -> Vec<String> {
     let socket = config.node.run_dir.join(quorate_net::API_SOCKET);
     let mut endpoints = vec![format!("{SOCKET}{}", socket.display())];
@@ -124,7 +100,7 @@ pub fn endpoints(config: &Config) -> Vec<String> {
     endpoints
 }
 
-/// When, and how much.
+/// Builds the backup schedule, retention and limits from the configuration.
 pub fn plan(backup: &quorate_config::Backup) -> Plan {
     Plan {
         intervals: keep::Intervals::new(backup.archive_interval),
@@ -143,10 +119,10 @@ pub fn plan(backup: &quorate_config::Backup) -> Plan {
     }
 }
 
-/// The members of this node, as the crate of backups knows them.
+/// Converts this node's members to the backup crate's type.
 ///
 /// # Errors
-/// The secret or a password cannot be used.
+/// The secret or a password is unreadable or invalid.
 pub fn members(config: &Config) -> Result<Vec<Member>, Error> {
     let secrets = known_secrets(config).map_err(Error::Secret)?;
     config.members.iter().map(|member| one(config, member, &secrets)).collect()
@@ -160,7 +136,8 @@ fn one(
     let Some(secret) = secrets.first() else { unreachable!("a node has a secret") };
     let password = config.password(member, PasswordRole::Superuser, secret);
     let password = password.map_err(Error::Secret)?;
-    // One that cannot be is refused by the server, where the other way in is shut as well.
+    // Replace an invalid password with a placeholder. The server rejects it, which matters only if
+    // the passwordless login fails too.
     let password = Password::new(password.expose()).or_else(|| Password::new("none"));
     let Some(password) = password else { unreachable!("a word is a password") };
     let node = config.clone();
@@ -184,11 +161,11 @@ fn one(
     })
 }
 
-/// Looks after the backups of this node's members until the daemon that has started it ends: the next one starts
-/// another.
+/// Runs backups for this node's members until the parent daemon exits. The next daemon starts a new
+/// process.
 ///
 /// # Errors
-/// The configuration cannot be used.
+/// The configuration is invalid.
 pub async fn run(config: &Config) -> Result<(), Error> {
     let file = || config.file.display().to_string();
     let backup = config.backup.as_ref().ok_or_else(|| Error::NoBackup { file: file() })?;
@@ -203,10 +180,11 @@ pub async fn run(config: &Config) -> Result<(), Error> {
         }
     }
     let mut keepers = signals::Keepers::default();
-    // With a command alone the tool has a place of its own.
+    // If only a backup command is configured, the external tool has its own repository.
     if !backup.sites.is_empty() {
         let (sites, plan) = (sites(backup)?, plan(backup));
-        // Followers read the file for each attempt. A wrong path is an error at once.
+        // Standby cluster members reread the key file on each attempt. Read it here so that a wrong
+        // path fails at startup.
         backup.key_file.as_deref().map(key).transpose()?;
         for (member, settings) in members(config)?.into_iter().zip(&config.members) {
             if settings.follow {
@@ -245,7 +223,7 @@ pub async fn run(config: &Config) -> Result<(), Error> {
         }
     } else {
         for member in &config.members {
-            // No log is kept for sites that there are no more.
+            // Stop retaining WAL for repositories that are no longer configured.
             drop(std::fs::remove_file(config.backup_note(member)));
             trial::forget(member).await;
         }
@@ -254,10 +232,10 @@ pub async fn run(config: &Config) -> Result<(), Error> {
     Ok(())
 }
 
-/// The secrets that this node has now, for the backup keys.
+/// Returns the node's current secrets, for deriving the backup keys.
 ///
 /// # Errors
-/// The file cannot be used.
+/// Fails if `secret_file` is unusable.
 fn current_secrets(config: &Config) -> Result<crate::keep::Secrets, Problem> {
     let secrets = quorate_config::Secrets::load(config)?;
     let text = |secret: &Secret| secret.expose().to_owned();

@@ -1,53 +1,54 @@
-//! Why something about a backup did not work.
+//! The error type of repository operations.
 
-/// Why something about a backup did not work.
+/// A failed repository operation.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A site did not do what it was asked. Nothing is known then, least of all that an object is missing.
+    /// A request to a repository failed. Its outcome is unknown; in particular, it does not prove
+    /// that an object is missing.
     #[error("{site}: {why}")]
     Site {
-        /// Its address, as the operator wrote it.
+        /// The repository's configured address.
         site: String,
-        /// What it said, and what to do about it where that is known.
+        /// The store's error, with a hint if one is known.
         why: String,
     },
-    /// A location is empty, or holds another repository than the one that is known there. Nothing is written to it.
+    /// A location is empty, or holds a different repository than the one known there. Nothing is
+    /// written to it.
     #[error("{site}: {why}")]
     WrongRepository {
-        /// Its address, as the operator wrote it.
+        /// The repository's configured address.
         site: String,
-        /// What was found, and what to do about it.
+        /// Description of what the location holds, with a hint.
         why: String,
     },
-    /// It will not work before somebody has changed something: the text says what.
+    /// The operation cannot succeed until an operator intervenes. The message says how.
     #[error("{0}")]
     Refused(String),
-    /// The cluster is led by the control plane of another data centre: here nothing may be written any more.
+    /// The cluster was promoted in another data center, so this control plane must stop writing.
     #[error(
         "cluster {cluster} was promoted in the data centre of control plane {leader}: two must not lead, so it ends here. \
          `hactl cluster demote {cluster}` has it follow. If that control plane is gone for good, and this cluster was \
          restored, use `hactl backup resume`"
     )]
     Deposed {
-        /// The cluster.
         cluster: String,
-        /// Who leads.
+        /// The control plane that now owns the cluster.
         leader: String,
     },
-    /// An object has another content than it was written with, or was written with another key.
+    /// An object is corrupt, or was encrypted with another key.
     #[error("{name} cannot be read: {why}")]
     Damaged {
-        /// Its name.
+        /// The object's name.
         name: String,
-        /// What is wrong with it.
         why: String,
     },
-    /// Another content has this name. Neither is touched: names are used once, so one of the writers is wrong.
+    /// An object of this name exists with different content. Neither version is touched: names are
+    /// used once, so one of the writers is wrong.
     #[error("{site}: {name} is there already, with another content")]
     Taken {
-        /// The address of the site.
+        /// The repository's configured address.
         site: String,
-        /// The name.
+        /// The object's name.
         name: String,
     },
 }

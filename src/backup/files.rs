@@ -1,7 +1,8 @@
 //! Opens files that PostgreSQL's user controls, with that user's permissions.
 //!
-//! The backup process runs as root, and that user can replace any path under PGDATA at any time. Checking a path first
-//! would be a race, so the kernel checks the user's permissions in the call that opens it.
+//! The backup process runs as root, and that user can replace any path under PGDATA at any time.
+//! Checking a path first would be a race, so the kernel checks the user's permissions in the call
+//! that opens it.
 
 use std::fs::File;
 use std::io::{self, Read as _};

@@ -1,20 +1,10 @@
-//! Manages the backups of one member: archives WAL while it is the primary, and takes base backups when they are due.
+//! The backup scheduler of one member: archives WAL while the member is the primary, and takes base
+//! backups when they are due.
 //!
-//! It decides nothing about leadership and works without the control plane. Every member runs the same loop and learns from
-//! the repositories what the others have done. The first streaming standby takes the next base backup or test restore, or
-//! the primary if none does. Requests cost money, so the loop polls only the local server; see `docs/backup-cost.md`.
-//!
-//! ```text
-//!   archiver   when the primary uploads WAL
-//!   release    when a standby checks which WAL it may release
-//!   refresh    how members announce changes in the repositories
-//!   schedule   when a member surveys the repositories
-//!   judge      the survey, and what follows from it
-//!   due        whether a backup or test restore is due, and whose turn it is
-//!   take       a base backup
-//!   tidy       expiry
-//!   heal       copies what only one repository has
-//! ```
+//! It decides nothing about leadership and works without the control plane. Every member runs the
+//! same loop and learns from a survey of the repositories what the others have done. The first
+//! streaming standby takes the next base backup or test restore, or the primary if none does.
+//! Requests cost money, so the loop polls only the local server; see `docs/backup-cost.md`.
 
 mod archiver;
 pub mod due;
@@ -65,24 +55,27 @@ use crate::retention::Rules;
 use crate::trial::Verification;
 use crate::{Error, Sites};
 
-/// Longest wait for PostgreSQL.
+/// Timeout for queries to PostgreSQL.
 const ANSWER: Duration = Duration::from_secs(5);
-/// The agent is told at least so often how far the log has got: while nobody writes that is all the news.
+/// Interval at which the status file is rewritten when only the archived-until time has changed, as
+/// on an idle cluster.
 const SAY: Duration = Duration::from_secs(5);
-/// Pause after something has failed; it doubles with every time.
+/// Initial backoff after a failure. It doubles with each retry.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// The same while a location lacks its repository: status stays without a recovery window until every member has seen it return.
+/// Maximum backoff while a location lacks its repository: status shows no recovery window until
+/// every member has seen it return.
 const WRONG_REPOSITORY_BACKOFF_MAX: Duration = Duration::from_secs(8);
 
-/// Tries to restore the newest backup, and says at the sites what came of it. An error is why it could not be tried on
-/// this machine: it says nothing of the backup.
+/// Runs a test restore of the newest backup and records the result in the repositories. An error
+/// means that the test could not run on this machine; it says nothing about the backup.
 pub type Try = Arc<dyn Fn(Member, Place) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
-/// Ends the cluster here: the control plane of this name leads it in another data centre, and two must not lead.
+/// Stops the cluster here because the named control plane has promoted it in another data center.
+/// This prevents split brain.
 pub type End = Arc<dyn Fn(Member, String) -> BoxFuture<'static, ()> + Send + Sync>;
 
-/// Why it begins anew.
+/// An error that restarts the scheduler loop.
 #[derive(Debug, thiserror::Error)]
 enum Trouble {
     #[error(transparent)]
@@ -91,14 +84,14 @@ enum Trouble {
     Server(#[from] connect::Error),
 }
 
-/// What the server says of itself.
+/// The local server's role and WAL position at one tick.
 #[derive(Debug, Clone, Copy)]
 struct Sight {
-    /// When it was asked.
+    /// Time of the query.
     at: WallMillis,
-    /// What a primary writes, and how far; `None` for a standby.
+    /// A primary's timeline and flush LSN; `None` for a standby.
     leads: Option<Mark>,
-    /// What a standby gets, if it does, and how far its files are whole.
+    /// A streaming standby's timeline, and the LSN up to which its WAL files are complete.
     streams: Option<Mark>,
     /// The next transaction ID, read after the LSNs.
     next_xid: u32,
@@ -113,7 +106,8 @@ pub async fn keep(
     end: End,
     signals: Signals,
 ) {
-    // What the process before had not sent has to be kept, also while no site says how far that was.
+    // WAL that the previous process had not archived must be retained, even while no repository can
+    // say where archiving stopped.
     let path = member.note.clone();
     let before = tokio::task::spawn_blocking(move || small_file::read(&path).ok().flatten()).await;
     let before = before.ok().flatten().and_then(|text| serde_json::from_str(&text).ok());
@@ -178,29 +172,30 @@ struct Keeper {
     has_new_tablespace: bool,
     /// The tablespaces at the start of this member's last base backup, unless it failed.
     backed_up_tablespaces: BTreeSet<u32>,
-    /// Since when it is known that one more backup cannot wait, if it cannot.
+    /// Since when a new base backup is known to be needed at once; `None` while a usable one
+    /// exists.
     none_since: Option<WallMillis>,
-    /// What is wrong until the next look at the backups.
+    /// Problems that are reported until the next survey.
     lasting: Vec<String>,
-    /// The backup that is being taken, or why there was none.
+    /// The running base backup. It yields an error message if it fails.
     backup: Option<JoinHandle<Option<String>>>,
     failed: Option<BackupFailure>,
-    /// The restore that is being tried, or why it could not be.
+    /// The running test restore. It yields an error if the test could not run.
     trial: Option<JoinHandle<Result<(), String>>>,
-    /// Why the last one could not be tried here, and when that was.
+    /// When and why the last test restore could not run on this machine.
     untried: Option<(Instant, String)>,
     /// The test restores and the repository check, as of the last survey.
     verification: Verification,
 }
 
 impl Keeper {
-    /// Serves, and starts again after each error.
+    /// Runs the scheduler loop, and restarts it after each error.
     async fn run(&mut self, end: &End) -> Infallible {
         let mut pause = PAUSE_MIN;
         loop {
             let begun = Instant::now();
             let Err(trouble) = self.serve().await;
-            // To ask the server costs nothing, and it may be the primary when it is back.
+            // Querying the server costs nothing, and it may be the primary when it returns.
             if begun.elapsed() > PAUSE_MAX || matches!(trouble, Trouble::Server(_)) {
                 pause = PAUSE_MIN;
             }
@@ -219,7 +214,7 @@ impl Keeper {
                         end(self.member.clone(), leader).await;
                     }
                 }
-                // What is wrong with the server is said by its agent.
+                // The agent reports problems of the server.
                 Trouble::Server(error) => {
                     debug!(%error, "PostgreSQL is not asked");
                     self.drain().await;
@@ -243,7 +238,8 @@ impl Keeper {
                 "wal_level = minimal: the log has too little for a restore. Set it to replica";
             return Err(Error::Refused(why.to_owned()).into());
         }
-        // Whatever this loop waits for, the log waits for. All else runs beside it, and has time for every site.
+        // Any wait in this loop delays WAL archiving. Other work runs concurrently and can wait for
+        // every repository.
         let watch = RepositoryWatch::open(&self.member, &system, &self.sites.hurried(true)).await?;
         let (place, watch) = (watch.place().clone(), Arc::new(watch));
         let patient = Place { sites: place.sites.hurried(false), ..place.clone() };
@@ -350,7 +346,8 @@ impl Keeper {
             place.sites.warnings().iter().for_each(|warning| self.say(warning));
             self.write().await;
             let next = tick + if sight.leads.is_some() { intervals.tick() } else { TICK };
-            // At once: whose turn it is depends on marks that others make meanwhile.
+            // Evaluate the survey at once: whose turn it is depends on work markers that other
+            // members may write meanwhile.
             if let Ok(Some(Ok(survey))) = timeout_at(next, surveying.join_next()).await {
                 self.judge(&patient, survey, sight);
             }
@@ -425,7 +422,8 @@ impl Keeper {
         timeline: Timeline,
         flush: FlushPoint,
     ) -> Result<(), Error> {
-        // What a deposed primary still sends of its epoch is never read. Another one it must not begin.
+        // WAL that a deposed primary still uploads for its epoch is never read, but it must not
+        // start archiving another epoch.
         place.sites.confirm().await?;
         let (sites, seal) = (place.sites.clone(), place.seal.clone());
         let shipper = Shipper::begin(sites, seal, source.clone(), timeline, flush.lsn).await?;
@@ -499,7 +497,8 @@ impl Keeper {
         }
     }
 
-    /// Tells the agent, if there is news. What fails is tried again with the next tick.
+    /// Writes the status file for the agent if the status has changed. A failure is retried at the
+    /// next tick.
     async fn write(&mut self) {
         if self.written.as_ref().is_some_and(|old| !is_news(old, &self.note)) {
             return;
@@ -524,7 +523,8 @@ impl Keeper {
     }
 }
 
-/// Whether an agent that knows `old` is to be told. The time alone is news now and then.
+/// Checks whether the status file must be rewritten. A change of the archived-until time alone
+/// counts only at intervals.
 fn is_news(old: &Note, new: &Note) -> bool {
     let until = |note: &Note| note.coverage.until.unwrap_or_default().0;
     let coverage = Coverage { until: old.coverage.until, ..new.coverage.clone() };

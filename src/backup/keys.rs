@@ -1,15 +1,8 @@
 //! The encryption keys of a cluster's repositories.
 //!
-//! The newest key encrypts, and all of them decrypt. Each is stored wrapped for the secret of the control plane, and can be
-//! printed for the day when all nodes and the secret are lost. This module decides which objects belong under `key/`;
-//! `Sites` reads and writes them.
-//!
-//! ```text
-//!   material  the bytes of a key, and its generation
-//!   wrapping  a key wrapped for a secret, and the names under `key/`
-//!   paper     the printed form
-//!   control   signatures of the objects that are not encrypted
-//! ```
+//! The newest key encrypts, and all of them decrypt. Each is stored wrapped for the secret of the
+//! control plane, and can be printed in case all nodes and the secret are lost. This module decides
+//! which objects belong under `key/`; `Sites` reads and writes them.
 
 pub(crate) mod control;
 pub(crate) mod material;
@@ -44,9 +37,9 @@ pub(crate) struct SecretPolicy {
     pub opening: Vec<Vec<u8>>,
     /// Every key is wrapped for the first of these, and a new key for all. Empty for a reader.
     pub wrapping: Vec<Vec<u8>>,
-    /// Marks of secrets that were in force and have been replaced.
+    /// Fingerprints of secrets that were in force and have been replaced.
     pub retired: BTreeSet<String>,
-    /// Marks of secrets whose wrappings are to be removed.
+    /// Fingerprints of secrets whose wrappings are to be removed.
     pub obsolete: BTreeSet<String>,
 }
 
@@ -77,10 +70,10 @@ impl std::fmt::Debug for Keys {
 }
 
 impl Keys {
-    /// The keys that one of these secrets unwraps. Never writes.
+    /// Loads the keys that one of these secrets unwraps. Never writes.
     ///
     /// # Errors
-    /// No repository answers, or no secret unwraps a key.
+    /// No repository responds, or no secret unwraps a key.
     pub async fn read(sites: &Sites, secrets: &[&[u8]]) -> Result<Self, Error> {
         let keys = Self::for_reader(None, secrets)?;
         keys.load(sites).await?;
@@ -103,7 +96,7 @@ impl Keys {
         Ok(keys)
     }
 
-    /// The keys as they were printed. With secrets, they are wrapped for the first one.
+    /// Imports keys from their printed form. With secrets, they are wrapped for the first one.
     ///
     /// # Errors
     /// The text is mistyped, or has no key of these repositories.
@@ -114,14 +107,14 @@ impl Keys {
         Ok(keys)
     }
 
-    /// These keys, before any repository was asked.
+    /// Creates a key set without contacting a repository.
     pub(crate) fn new(keys: &[Key], unsigned: BTreeSet<String>) -> Self {
         let seal = Seal::empty();
         keys.iter().for_each(|key| seal.add(key));
         Self { seal, state: Arc::new(Mutex::new(State { unsigned, ..State::default() })) }
     }
 
-    /// A reader's printed keys and secrets, before any repository was asked.
+    /// Creates a reader's key set from printed keys and secrets, without contacting a repository.
     pub(crate) fn for_reader(printed: Option<&str>, secrets: &[&[u8]]) -> Result<Self, Error> {
         let typed = printed.map(paper::all_typed).transpose();
         let typed = typed.map_err(|why| Error::Refused(format!("the key is mistyped: {why}")))?;
@@ -138,7 +131,8 @@ impl Keys {
         let state = self.state();
         let listed: BTreeSet<_> = state.listed.iter().filter_map(|n| Some(parse(n)?.0)).collect();
         let is_own = |key: &Key| {
-            // The tag holds even if somebody has removed the key's objects to turn signatures off.
+            // The cluster tag identifies the key even if its objects were removed to disable
+            // signature checks.
             listed.contains(number(key).as_str()) || material::is_of_cluster(key, sites.prefix())
         };
         if listed.is_empty() {
@@ -250,10 +244,11 @@ impl Keys {
         Ok(keys.iter().map(paper::written).collect::<Vec<_>>().join("\n\n"))
     }
 
-    /// Whether all keys have been printed. Until then the loss of all nodes is the loss of the backups.
+    /// Checks whether all keys have been printed. Until then, losing all nodes means losing the
+    /// backups.
     ///
     /// # Errors
-    /// No repository answers.
+    /// No repository responds.
     pub async fn are_exported(&self, sites: &Sites) -> Result<bool, Error> {
         let listed = sites.available().list(FOLDER, "").await?;
         let is_printed = |key: &Key| listed.iter().any(|object| object.name == printed_name(key));
@@ -360,7 +355,7 @@ impl Keys {
 
     /// Creates the first key. `Sites` stores it before anything that is encrypted with it.
     pub(crate) async fn create_first(&self, sites: &Sites) -> Result<(), Error> {
-        // Every repository has to answer: one that does not may have the key.
+        // Every repository must respond: an unreachable one may have the key.
         if !sites.list("backup", "").await?.is_empty() {
             return self.require_any();
         }
@@ -415,8 +410,9 @@ impl Keys {
     fn objects_for(&self, secrets: &[Vec<u8>]) -> Vec<String> {
         let (mut names, created) = (Vec::new(), self.state().created.clone());
         for key in self.seal.keys().iter().rev() {
-            // A node that has not heard yet that a change of the secret is complete must not wrap another's new key for
-            // the old secret. Its own new key has to be readable by nodes that only have the old one.
+            // A node that has not learned yet that a change of the secret is complete must not wrap
+            // another node's new key for the old secret. Its own new key must be readable by nodes
+            // that only have the old one.
             let count = if created.contains(key) { secrets.len() } else { 1 };
             names.extend(record_name(key));
             names

@@ -1,28 +1,28 @@
-//! Backups: a cluster's log and files in object stores, and the way back to any second.
+//! Backups: WAL archiving and base backups in object stores, and point-in-time recovery (PITR).
 //!
-//! One rule carries it: **an object is written once, its name is never used again, and the name says which
-//! epoch wrote it.** So nobody who was deposed can spoil anything, also where a store knows no conditions.
+//! The central rule: **an object is written once, its name is never reused, and the name contains
+//! the epoch that wrote it.** A deposed primary therefore cannot corrupt anything, even in a store
+//! without conditional writes.
 //!
-//! Told where the data is and what the cluster's lineage is; it knows no control plane.
+//! The caller supplies the data directory and the cluster's lineage. This crate does not know the
+//! control plane. It covers:
 //!
-//! ```text
-//!   keep       looks after the backups of one member
-//!   log        the log: sent while it is written, and given back to a recovery
-//!   base       backups of a running server's files
-//!   restore    the way back: a data directory, and how far to replay the log
-//!   export     a backup as a tar file, and WAL as plain segments
-//!   trial      restores that were tried, and what follows from them
-//!   check      reads every object of the repositories, and repairs them from each other
-//!   retention  which backups and which log are still needed
-//!   sites      all places as one: written everywhere, read from any, healed from each other
-//!   keys       the key of a place: wrapped for a secret, and readable by people
-//!   seal       compressed and encrypted, and back
-//!   files      opens files under PGDATA as PostgreSQL's user
-//!   member_state  the repositories and keys that a member remembers
-//!   mutant     rules that simulations leave out
-//! ```
+//! - scheduling the backups of one member
+//! - uploading WAL as it is written, and fetching it for recovery
+//! - base backups of a running server
+//! - restoring a data directory and choosing how far to replay WAL
+//! - exporting a backup as a tar file, and WAL as plain segments
+//! - test restores and their results
+//! - checking every object of the repositories, and repairing them from each other
+//! - retention of backups and WAL
+//! - multiple repositories as one: written everywhere, read from any, and synchronized
+//! - encryption keys, wrapped with a secret and in a human-readable form
+//! - compression and encryption
+//! - opening files under PGDATA as PostgreSQL's user
+//! - the repositories and keys that a member remembers
+//! - mutants: rules that simulations leave out
 
-// Real files and real servers: the simulator has neither.
+// This crate uses real files and servers, and never runs in the simulator.
 #![allow(clippy::disallowed_methods)]
 
 pub mod base;
@@ -48,11 +48,12 @@ pub use keys::Keys;
 pub use seal::Seal;
 pub use sites::{Health, Object, Owner, Place, Requests, Sites, problems};
 
-/// Has this process give packs and pieces back to the system once they are sent. By itself the C library keeps them for
-/// every thread that has had one, which doubles the memory.
+/// Tunes glibc's allocator to return pack and WAL chunk buffers to the system once they are
+/// uploaded. By default it keeps them for every thread that has used one, which doubles memory use.
 pub fn spare_memory() {
     #[cfg(target_env = "gnu")]
-    // SAFETY: they only set numbers of the allocator. Parts of files are smaller, and are used again.
+    // SAFETY: these calls only set allocator parameters. Buffers for file parts are below the
+    // thresholds and are reused.
     unsafe {
         libc::mallopt(libc::M_MMAP_THRESHOLD, 3 << 20);
         libc::mallopt(libc::M_TRIM_THRESHOLD, 5 << 20);
@@ -60,10 +61,11 @@ pub fn spare_memory() {
     }
 }
 
-/// Gives back what is free. The C library keeps it for threads that have ended, until the next backup a day later.
+/// Returns free memory to the system. Otherwise glibc keeps the memory of exited threads until the
+/// next backup, a day later.
 pub fn return_memory() {
     #[cfg(target_env = "gnu")]
-    // SAFETY: it touches only what is free.
+    // SAFETY: `malloc_trim` touches only free memory.
     unsafe {
         libc::malloc_trim(0);
     }

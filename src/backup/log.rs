@@ -1,19 +1,10 @@
-//! The log of a cluster at the sites: every byte that was flushed, seconds after it was, and no hole after a
-//! takeover.
+//! The WAL archive of a cluster: every flushed byte is archived within seconds, and a failover
+//! leaves no gap.
 //!
-//! A *piece* is some of the log of one timeline. Its name says which, and is never used again. Every timeline has its
-//! history there before any piece. Whoever reads cuts a timeline where the next one of the lineage begins: what a
-//! deposed primary still wrote lies behind that, and is never read.
-//!
-//! ```text
-//!   piece   names, and which pieces have the log from one position to another
-//!   ship    from the primary's pg_wal to the sites
-//!   record  WAL records in pg_wal
-//!   idle    WAL that may wait
-//!   fill    what the primary lacked, from the other members
-//!   reach   how far the sites have it, and where it has gaps
-//!   gather  back into segments, as a recovery asks for them
-//! ```
+//! A *chunk* is a range of the WAL of one timeline. Its name gives the range and is never reused. A
+//! timeline's history is stored before any of its chunks. Readers cut a timeline where the next one
+//! of the lineage begins: WAL that a deposed primary still wrote lies after that point and is never
+//! read.
 
 mod fill;
 mod gather;
@@ -46,14 +37,15 @@ use crate::{Error, Keys, Object, Sites};
 
 /// The folder of timeline histories. They are signed but not encrypted: they hold only numbers, which help in a disaster.
 const HISTORIES: &str = "timeline";
-/// Begins the last line of a signed history. PostgreSQL and versions that do not sign take it for a comment.
+/// Prefix of the last line of a signed history. PostgreSQL and versions that do not sign treat the
+/// line as a comment.
 const SIGNATURE: &str = "# signature: ";
 
 fn history_name(timeline: Timeline) -> String {
     format!("{HISTORIES}/{:08X}", timeline.0)
 }
 
-/// All pieces below a folder.
+/// Lists all WAL chunks below a folder.
 async fn pieces(sites: &Sites, folder: &str) -> Result<Vec<Piece>, Error> {
     let all = sites.list(folder, "").await?;
     Ok(all.iter().filter_map(|object| Piece::parse(&object.name)).collect())
@@ -134,10 +126,11 @@ pub(crate) async fn history_digests(sites: &Sites) -> Result<Vec<String>, Error>
     Ok(digests)
 }
 
-/// The history of a timeline; `None` if the sites have none, as of the first timeline of a cluster.
+/// Reads the history of a timeline; `None` if the repositories have none, as for a cluster's first
+/// timeline.
 ///
 /// # Errors
-/// It is not known whether they have it, or it is none.
+/// It is unknown whether they have it, or it is invalid.
 pub async fn history(sites: &Sites, timeline: Timeline) -> Result<Option<History>, Error> {
     let Some(text) = history_text(sites, timeline).await? else { return Ok(None) };
     let history = History::parse(timeline, &String::from_utf8_lossy(&text));
@@ -148,19 +141,19 @@ pub async fn history(sites: &Sites, timeline: Timeline) -> Result<Option<History
     history.map(Some).map_err(damaged)
 }
 
-/// The same; without an ancestor where the sites have no history.
+/// Like `history`, but returns a history without ancestors if the repositories have none.
 ///
 /// # Errors
-/// It is not known whether they have one, or it is none.
+/// It is unknown whether they have it, or it is invalid.
 pub async fn ancestry(sites: &Sites, timeline: Timeline) -> Result<History, Error> {
     let known = history(sites, timeline).await?;
     Ok(known.unwrap_or(History { timeline, entries: Vec::new() }))
 }
 
-/// The timelines that the sites know of, by their histories and by their log.
+/// Lists the timelines that have a history or WAL in the repositories.
 ///
 /// # Errors
-/// Not every site answers.
+/// A repository does not respond.
 pub async fn timelines(sites: &Sites) -> Result<BTreeSet<Timeline>, Error> {
     let number = |name: &str| {
         let last = name.rsplit('/').next()?;
@@ -172,18 +165,19 @@ pub async fn timelines(sites: &Sites) -> Result<BTreeSet<Timeline>, Error> {
     Ok(names.chain(logs.iter().map(String::as_str)).filter_map(number).collect())
 }
 
-/// How far the sites have the newest timeline, for members that keep what is behind it; `None` if they have nothing.
+/// Returns the end of the archived WAL of the newest timeline; `None` if there is none. Members
+/// retain the WAL after it.
 ///
 /// # Errors
-/// No site answers.
+/// No repository responds.
 pub async fn reached(sites: &Sites) -> Result<Option<Mark>, Error> {
-    // A site that lags has more kept than is needed.
+    // A lagging repository only makes members retain more WAL than needed.
     let sites = &sites.available();
     let Some(newest) = timelines(sites).await?.pop_last() else { return Ok(None) };
     if let Some((until, _)) = ship::end_of(sites, newest, Lsn(0)).await? {
         return Ok(Some((newest, until)));
     }
-    // Its history comes when all before it is there, and then its log.
+    // A history is stored once all earlier WAL is archived, and before the timeline's own WAL.
     Ok(history(sites, newest).await?.map(|history| (newest, history.start())))
 }
 
@@ -201,8 +195,8 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// Writes the log of a timeline from `from` to `to` into a pg_wal, as PostgreSQL lays it out: each page says where
-    /// it is, and the rest is of the timeline that wrote it.
+    /// Writes WAL from `from` to `to` into a `pg_wal` directory in PostgreSQL's layout. Each page
+    /// holds its address, and the other bytes identify the timeline that wrote them.
     fn write(wal: &Path, name: u32, by: u32, from: u64, to: u64) {
         let mut at = from;
         while at < to {
@@ -274,7 +268,7 @@ mod tests {
             path
         });
         let sites = Sites::directory(&site).unwrap();
-        // The first primary sends what it has, in steps, and is lost with more than that.
+        // The first primary uploads in steps, and fails before it has uploaded everything.
         write(&old, 1, 1, 3 * MIB, 18 * MIB + 500);
         let mut first = shipper(&sites, &old, 1, 15 * MIB + 1000).await;
         assert_eq!(first.gaps(), []);
@@ -287,7 +281,7 @@ mod tests {
         first.ship(Lsn(16 * MIB + 64)).await.unwrap();
         let parts = sites.list("wal", "").await.unwrap();
         assert_eq!(parts.len(), 2, "one piece takes the place of all: {parts:?}");
-        // Its successor has the same log up to 17.5 MiB, and goes on as epoch 4.
+        // Its successor has the same WAL up to 17.5 MiB, and continues as epoch 4.
         let switch = 17 * MIB + MIB / 2;
         write(&new, 1, 1, 14 * MIB, switch);
         write(&new, 4, 1, 17 * MIB, switch);
@@ -296,9 +290,9 @@ mod tests {
         std::fs::write(new.join("00000004.history"), &history).unwrap();
         let second = shipper(&sites, &new, 4, 19 * MIB + 77).await;
         assert_eq!(second.gaps(), []);
-        // The first one, which knows nothing of that, still writes.
+        // The first primary is unaware of the failover and keeps uploading.
         first.ship(Lsn(18 * MIB + 500)).await.unwrap();
-        // Another run of the same primary begins where the last one ended.
+        // A restarted uploader of the same primary resumes where the last one stopped.
         let third = shipper(&sites, &new, 4, 19 * MIB + 77).await;
         assert_eq!(third.until(), second.until());
         assert_eq!(timelines(&sites).await.unwrap(), [1, 4].map(Timeline).into());
@@ -321,7 +315,7 @@ mod tests {
         let half = usize::try_from(MIB / 2).unwrap();
         let switched = get(4, 17).await.unwrap();
         assert!(is_by(&switched[..half], 1, 17 * MIB) && is_by(&switched[half..], 4, switch));
-        // Of the old timeline only what the lineage has of it.
+        // The old timeline is returned only up to the switch point.
         let left = get(1, 17).await.unwrap();
         assert!(is_by(&left[..half], 1, 17 * MIB) && left[half..].iter().all(|byte| *byte == 0));
         assert_eq!(get(1, 18).await, None);
@@ -334,7 +328,8 @@ mod tests {
         assert_eq!(gatherer.get("00000005.history").await.unwrap(), None);
     }
 
-    /// The log from 2 to 5 MiB, of which the site has 1 MiB and 1000 bytes: who sends more of it, and who gets it.
+    /// Creates WAL from 2 to 5 MiB and archives its first 1 MiB and 1000 bytes. Returns the
+    /// uploader and a fetcher.
     async fn under_way() -> (tempfile::TempDir, Shipper, Gatherer) {
         let dir = tempfile::tempdir().unwrap();
         let [site, wal, spool] = ["site", "wal", "spool"].map(|name| {
@@ -350,7 +345,7 @@ mod tests {
         (dir, shipper, gatherer.unwrap())
     }
 
-    /// The name of a segment of that log.
+    /// The file name of a segment of timeline 1.
     fn name(number: u64) -> String {
         Segment { timeline: Timeline(1), number }.file_name(MIB)
     }
@@ -406,7 +401,7 @@ mod tests {
         let mut gatherer = gatherer.await.unwrap();
         let error = gatherer.get(&name(3)).await.unwrap_err().to_string();
         assert!(error.contains("no log from 0/3003E8 to 0/500000"), "{error}");
-        // Whoever knows of the gap gets all that is before it, and nothing behind it.
+        // A fetcher that is cut at the gap returns all WAL before it, and none after it.
         let mut gatherer = gatherer.cut_at(Some(Lsn(3 * MIB + 1000)));
         let log = std::fs::read(gatherer.get(&name(3)).await.unwrap().unwrap()).unwrap();
         assert!(is_by(&log[..1000], 1, 3 * MIB));
@@ -427,7 +422,7 @@ mod tests {
             assert!(all.len() < 20, "{all:?}");
             seen.extend(all);
         }
-        // The large one at the beginning is not sent again and again.
+        // The large first chunk is not uploaded repeatedly.
         let sent: u64 = seen.iter().map(Piece::bytes).sum();
         assert!(sent < MIB + 1000 + 10 * 200 * 100, "{sent}");
         let log = std::fs::read(gatherer.get(&name(3)).await.unwrap().unwrap()).unwrap();

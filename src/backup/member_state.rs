@@ -27,7 +27,7 @@ const STATE_FILE: &str = "repositories.json";
 pub(crate) const PGDATA_FILE: &str = "quorate.repositories";
 const PGDATA_FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Which repository is expected at a location.
+/// The identity of the repository that is expected at a location.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Identity {
@@ -35,7 +35,7 @@ pub(crate) struct Identity {
     pub id: String,
     /// When an operator accepted it, in Unix milliseconds. One that was accepted later may replace it.
     pub accepted: u64,
-    /// The last change of its owner.
+    /// The number of its last ownership change.
     pub turn: u64,
 }
 
@@ -53,7 +53,8 @@ pub(crate) struct MemberState {
     keys: Vec<String>,
     /// Digests of the control objects that are valid without a signature.
     unsigned: BTreeSet<String>,
-    /// Marks of secrets: the one in force, those that it has replaced, and all that this node ever accepted.
+    /// Fingerprints of secrets: the one in force, those that it has replaced, and all that this
+    /// node ever accepted.
     secret_in_force: Option<String>,
     retired_secrets: BTreeSet<String>,
     seen_secrets: BTreeSet<String>,
@@ -84,7 +85,8 @@ fn read_inherited(member: &Member) -> Option<Inherited> {
         .then_some(inherited)
 }
 
-/// Versions without a state file leave only this trace of a repository.
+/// Checks the status file for archived WAL, the only trace of a repository that versions without a
+/// state file leave.
 fn has_archived(member: &Member) -> bool {
     let note = small_file::read(&member.note).ok().flatten();
     let note = note.and_then(|text| serde_json::from_str::<Note>(&text).ok());
@@ -170,7 +172,7 @@ impl MemberState {
         let retired = self.retired_secrets.clone();
         let is_trusted = |secret: &Vec<u8>| !retired.contains(&mark(secret));
         let wrapping: Vec<_> = accepted.into_iter().filter(is_trusted).collect();
-        // Whoever holds a retired secret could plant a key that is wrapped for it.
+        // A holder of a retired secret could plant a key that is wrapped for it.
         let former = former.filter(|secret| self.keys.is_empty() || is_trusted(secret));
         SecretPolicy {
             opening: wrapping.iter().cloned().chain(former).collect(),

@@ -1,53 +1,54 @@
-//! Rules that simulations leave out, one at a time, to show that they would miss them.
+//! Mutants: rules that the simulations disable, one at a time, to prove that they detect the
+//! resulting bug.
 
-/// A rule that is left out.
+/// A disabled rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mutant {
-    /// A new primary does not send what its predecessors had not.
+    /// A new primary does not upload the WAL that its predecessors had not.
     AncestorsNotSent,
-    /// It does not send its history.
+    /// A new primary does not upload its timeline history.
     HistoryNotSent,
-    /// It sends its first segment only from where its timeline begins.
+    /// A new primary uploads its first segment only from the switch point on.
     FirstSegmentCut,
-    /// Log that is still here is given up with the beginning of its slice.
+    /// WAL that still exists locally is skipped if the start of its slice is gone.
     SliceIsAll,
-    /// What a deposed primary has sent is read.
+    /// WAL that a deposed primary uploaded is read.
     NoCut,
-    /// The end of a timeline counts as missing where only its successor's first segment has it.
+    /// The end of a timeline counts as missing if only its successor's first segment has it.
     EndOfParentNeeded,
-    /// Nothing is sent while a site is away.
+    /// Nothing is uploaded while one repository is unreachable.
     EverySiteNeeded,
-    /// Members give up their log without a look for holes at the sites.
+    /// Members release their WAL without checking the archive for gaps.
     HolesNotFilled,
-    /// A hole is filled by a member whose log does not go so far yet.
+    /// A gap is backfilled by a member whose WAL does not reach that far yet.
     FilledAhead,
-    /// A backup with damaged pages is the one that the window begins with.
+    /// A backup with damaged pages can be the base of the recovery window.
     DamagedIsBase,
-    /// A backup counts for a timeline that left it before its end.
+    /// A backup counts for a timeline that forked before the backup's end.
     DivergedLeads,
     /// Only the timeline with the highest number is kept.
     NewestTimelineAlone,
-    /// The log is kept from where it is needed, and not from the beginning of that segment.
+    /// WAL is retained from the needed LSN instead of the start of its segment.
     SegmentCut,
-    /// The backup that was verified last goes like any other.
+    /// The last verified backup expires like any other.
     VerifiedGoes,
-    /// A place that never changed its owner is everybody's.
+    /// A repository whose owner never changed accepts any writer.
     ForeignAdmitted,
-    /// The first site says who the owner is, also if it has missed a change.
+    /// The first repository determines the owner, even if it has missed a change.
     FirstSiteNamesOwner,
-    /// A site that has missed a change of the owner is never told.
+    /// A repository that has missed an ownership change is never updated.
     AbsentSiteNotTold,
-    /// Whoever was the owner once takes itself for it.
+    /// A former owner never rechecks its ownership.
     OwnerNotConfirmed,
-    /// It is forgotten that a site has missed a write.
+    /// A write that a repository has missed is forgotten.
     LackForgotten,
-    /// A comparison of the sites finds nothing.
+    /// A comparison of the repositories finds no differences.
     NothingCompared,
-    /// A comparison brings back what was removed.
+    /// A comparison restores deleted objects.
     RemovedComesBack,
-    /// A damaged object is left as it is.
+    /// A damaged object is not repaired.
     DamageStays,
-    /// What a site does not give counts as missing there.
+    /// A failed read counts as a missing object.
     ErrorIsMissing,
 }
 

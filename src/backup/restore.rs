@@ -1,15 +1,8 @@
-//! The way back: a backup becomes a data directory again.
+//! Restores a base backup into a data directory.
 //!
-//! What is there already stays: of old data only blocks that differ are fetched. A directory in which a restore has begun
-//! has no control file until everything in it is synced, so no PostgreSQL starts in it.
-//!
-//! ```text
-//!   place     what a restore may write to, and what it makes of it
-//!   fill      threads that write what is not there
-//!   fetch     the frames that they need, by few requests
-//!   recovery  how far PostgreSQL is to replay the log then
-//!   choice    which backup serves, and what can be reached
-//! ```
+//! Restores are incremental: if the directory holds old data, only the blocks that differ are
+//! fetched. The directory has no control file until everything in it is synced, so PostgreSQL
+//! cannot start from a partial restore.
 
 mod choice;
 pub(crate) mod fetch;
@@ -32,76 +25,69 @@ use crate::base::manifest::{Manifest, Summary};
 use crate::base::pace::Progress;
 use crate::{Seal, Sites};
 
-/// Why nothing was restored.
+/// A failed restore.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Something with the sites.
     #[error(transparent)]
     Site(#[from] crate::Error),
-    /// There is no such backup.
     #[error("there is no backup {0}")]
     Absent(String),
-    /// The place is not one for this backup.
+    /// The target directory is unsuitable for this backup.
     #[error("{} cannot be restored to: {why}", path.display())]
-    Place {
-        /// Where.
-        path: PathBuf,
-        /// Why not.
-        why: String,
-    },
+    Place { path: PathBuf, why: String },
     /// A file cannot be written or read.
     #[error("{}: {why}", path.display())]
-    File {
-        /// Which.
-        path: PathBuf,
-        /// The system's answer.
-        why: io::Error,
-    },
-    /// Nobody waits for it any more.
+    File { path: PathBuf, why: io::Error },
+    /// The restore was canceled.
     #[error("the restore was given up")]
     Stopped,
 }
 
 impl Error {
-    /// Of this path, for [`Result::map_err`].
+    /// Returns a function for [`Result::map_err`] that adds this path to an I/O error.
     fn at(path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
         move |why| Self::File { path, why }
     }
 }
 
-/// What is to be restored, and where to.
+/// The backup to restore, its destination, and the restore's options.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Job {
-    /// The data directory: nothing yet, an empty directory, or old data of the same cluster. No server may run there.
+    /// The data directory. It must be missing, empty, or hold old data of the same cluster. No
+    /// server may run there.
     pub data: PathBuf,
     /// The name of the backup.
     pub backup: String,
-    /// Where tablespaces go, by their numbers, if not to where they were.
+    /// New locations of tablespaces, by OID. The default is the original location.
     pub tablespaces: BTreeMap<u32, PathBuf>,
-    /// Where all others go: each into a directory of its own there, with its number as the name.
+    /// Parent directory for all other tablespaces. Each gets a subdirectory named after its OID.
     pub tablespaces_below: Option<PathBuf>,
-    /// Where the log goes, if not into the data directory.
+    /// The WAL directory, if it is outside the data directory.
     pub wal: Option<PathBuf>,
-    /// Data directories of others, of which nothing may be touched. Those of running servers need not be named.
+    /// Other data directories, which must not be touched. Those of running servers need not be
+    /// listed.
     pub others: Vec<PathBuf>,
-    /// User and group of the files, by their numbers, if not those of this process.
+    /// UID and GID of the files, if not those of this process.
     pub owner: Option<(u32, u32)>,
-    /// Whose rights to files it has, if not those of this process: then nothing that this user plants on the way, such as
-    /// a link, leads it anywhere else, and the files are the user's. With `owner` as well, the top directories are made for it first.
+    /// The user whose file permissions the restore uses, if not those of this process. Then a link
+    /// that this user plants cannot redirect the restore, and the files belong to the user. If
+    /// `owner` is set too, the top directories are created for it first.
     pub user: Option<OsUser>,
-    /// How far to replay the log. Without it the caller says so before PostgreSQL starts.
+    /// The recovery settings. Without them the caller must configure recovery before PostgreSQL
+    /// starts.
     pub recovery: Option<Recovery>,
-    /// How many threads fetch and write. Each takes 20 MB of memory.
+    /// Number of threads that fetch and write. Each takes 20 MB of memory.
     pub threads: usize,
-    /// Bytes that are looked at in a second, at most, when others do not want the disk. Without it nobody is spared.
+    /// Maximum number of bytes processed per second. If it is set, the restore also yields the disk
+    /// to other processes.
     pub bytes_per_second: Option<u64>,
 }
 
-/// Where the tablespaces of a backup were, by their numbers.
+/// Returns the original locations of a backup's tablespaces, by OID.
 ///
 /// # Errors
-/// There is no such backup, or the sites do not answer.
+/// There is no such backup, or the repositories do not respond.
 pub async fn tablespaces(
     sites: &Sites,
     seal: &Seal,
@@ -113,10 +99,11 @@ pub async fn tablespaces(
     Ok(were.map(|(number, was)| (*number, was.path().to_owned())).collect())
 }
 
-/// Restores a backup. What was interrupted goes on when it is called again.
+/// Restores a backup. Calling it again resumes an interrupted restore.
 ///
 /// # Errors
-/// Where the place was refused nothing has changed. Else no server starts there until a restore has ended.
+/// If the target directory was rejected, nothing has changed. Otherwise no server can start there
+/// until a restore completes.
 pub async fn restore(
     job: &Job,
     sites: &Sites,
@@ -148,7 +135,7 @@ pub async fn restore(
     Ok(summary)
 }
 
-/// Does some of the work at `data` with the rights that it is to have.
+/// Runs `work` on the directory `data` with the file permissions of `user`, if one is given.
 fn acting<T: Send>(
     user: Option<&OsUser>,
     data: &Path,

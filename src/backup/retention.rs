@@ -1,8 +1,10 @@
-//! Which backups and which log are still needed. Pure, but for `tidy`, which removes the rest.
+//! Retention: decides which backups and WAL are still needed. The decision performs no I/O; `tidy`
+//! removes the rest.
 //!
-//! Decided by time and by lineage, never by the order of names: an older timeline may lead to a moment that the newest has not.
-//! Everything is kept that takes the cluster back to some moment of the window, on each timeline that was in use then.
-//! What is needed no more is marked first, and removed a day later, if nothing has changed until then.
+//! It depends on time and lineage, never on the order of names: an older timeline may lead to a
+//! point that the newest does not. Everything is kept that is needed to restore any point of the
+//! recovery window, on each timeline that was in use then. Unneeded objects are marked first, and
+//! removed a day later if they are still unneeded.
 
 mod counts;
 mod holds;
@@ -20,45 +22,44 @@ pub use self::tidy::{Tidied, Verdict, evaluate, marked, tidy};
 use crate::log::FOLDER_BYTES;
 use crate::mutant::{Mutant, without};
 
-/// How long something stays after it was found to be needed no more.
+/// Time between marking an object as unneeded and removing it.
 pub const GRACE_MS: u64 = 24 * 3600 * 1000;
-/// So much log behind the end of a backup stays with it: a server reads whole segments.
+/// Amount of WAL that is kept after the end of a backup, because a server reads whole segments.
 const BEHIND: u64 = 64 << 20;
 
-/// The ancestors of each timeline, oldest first, and where each was left.
+/// The ancestors of each timeline, oldest first, each with its switch point.
 pub type Lineage = BTreeMap<Timeline, Vec<(Timeline, Lsn)>>;
 
-/// A backup, as far as it matters here.
+/// The properties of a backup that retention depends on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Backup {
-    /// Its name.
     pub id: String,
-    /// The log is needed from here on.
+    /// The backup needs the WAL from here on.
     pub start: (Timeline, Lsn),
-    /// It is consistent from here on.
+    /// The backup is consistent from here on.
     pub stop: (Timeline, Lsn),
-    /// When it began, and when it ended.
+    /// Start time.
     pub began: WallMillis,
-    /// What was committed later can be reached from it.
+    /// End time. Later commits can be reached from this backup.
     pub ended: WallMillis,
-    /// All of its pages were as they should be.
+    /// Whether the backup has no known damage.
     pub good: bool,
 }
 
-/// What the operator wants, and what else has to stay.
+/// The retention settings, and the backups that are exempt from them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Rules {
-    /// How far back every moment can be reached.
+    /// Length of the point-in-time recovery window.
     pub window_ms: u64,
-    /// Backups that are kept however old they are.
+    /// Numbers of backups that are kept regardless of age.
     pub counts: Counts,
     /// Backups that the operator keeps.
     pub pinned: BTreeSet<String>,
-    /// The backup that was restored and tried last.
+    /// The last backup that passed a test restore.
     pub verified: Option<String>,
     /// The timeline that is being written.
     pub current: Option<Timeline>,
-    /// Bytes of a segment, if not the most that there can be.
+    /// WAL segment size; `None` assumes the largest possible.
     pub segment_bytes: Option<u64>,
 }
 
@@ -68,22 +69,22 @@ pub struct Rules {
 pub enum Reason {
     /// Point-in-time recovery within the window needs it.
     Window,
-    /// It is one of the newest.
+    /// The backup is one of the newest.
     Count,
-    /// It is the last of its week.
+    /// The backup is the last of its week.
     Weekly,
-    /// It is the last of its month.
+    /// The backup is the last of its month.
     Monthly,
-    /// It is the last of its year.
+    /// The backup is the last of its year.
     Yearly,
     /// An operator keeps it.
     Manual,
-    /// It is the last one that passed a test restore.
+    /// The backup is the last one that passed a test restore.
     Verified,
 }
 
 impl Reason {
-    /// For a table.
+    /// The label shown in tables.
     pub fn text(self) -> &'static str {
         match self {
             Self::Window => "recovery window",
@@ -97,16 +98,16 @@ impl Reason {
     }
 }
 
-/// What has to stay.
+/// The backups and WAL that retention keeps.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Needed {
     /// Backups by name, with the rules that keep them.
     pub backups: BTreeMap<String, BTreeSet<Reason>>,
-    /// Parts of the log. They may overlap.
+    /// WAL ranges by timeline. They may overlap.
     pub log: BTreeMap<Timeline, Vec<Range<Lsn>>>,
 }
 
-/// What a restore to some point of a timeline reads: each timeline on the way, and which part of it counts.
+/// Returns the timelines that a restore along `timeline` replays, each with the range that it uses.
 fn path(lineage: &Lineage, timeline: Timeline) -> Vec<(Timeline, Range<Lsn>)> {
     let mut begins = Lsn(0);
     let mut path = Vec::new();
@@ -118,7 +119,7 @@ fn path(lineage: &Lineage, timeline: Timeline) -> Vec<(Timeline, Range<Lsn>)> {
     path
 }
 
-/// Whether a backup leads to the end of this path.
+/// Checks whether a backup is on this path.
 fn leads(backup: &Backup, path: &[(Timeline, Range<Lsn>)]) -> bool {
     let ends_in = |part: &Range<Lsn>| backup.stop.1 <= part.end || without(Mutant::DivergedLeads);
     path.iter().any(|(timeline, part)| *timeline == backup.stop.0 && ends_in(part))
@@ -129,7 +130,7 @@ impl Needed {
         self.backups.entry(backup.id.clone()).or_default().insert(reason);
     }
 
-    /// The log from a position on, to the end of a path, or to `until`.
+    /// Keeps the WAL from `from` to `until`, or to the end of the path.
     fn add(
         &mut self,
         path: &[(Timeline, Range<Lsn>)],
@@ -137,7 +138,7 @@ impl Needed {
         until: Option<(Timeline, Lsn)>,
     ) {
         if !path.iter().any(|(timeline, _)| *timeline == from.0) {
-            // The history that leads there is lost: all of the log stays that may belong to it.
+            // The history that leads there is lost, so all WAL that may belong to it is kept.
             for (timeline, begin) in path.iter().map(|(t, _)| (*t, Lsn(0))).chain([from]) {
                 self.log.entry(timeline).or_default().push(begin..Lsn(u64::MAX));
             }
@@ -154,14 +155,14 @@ impl Needed {
         }
     }
 
-    /// Whether some of this part of the log is needed.
+    /// Checks whether any of this WAL range is needed.
     pub fn has(&self, timeline: Timeline, part: &Range<Lsn>) -> bool {
         let kept = self.log.get(&timeline).into_iter().flatten();
         kept.into_iter().any(|kept| kept.start < part.end && part.start < kept.end)
     }
 }
 
-/// What has to stay of these backups and their log.
+/// Computes which of these backups, and which WAL, must be kept.
 pub fn needed(backups: &[Backup], lineage: &Lineage, rules: &Rules, now: WallMillis) -> Needed {
     let mut needed = Needed::default();
     let mut newest: Vec<_> = backups.iter().filter(|backup| backup.good).collect();
@@ -169,7 +170,8 @@ pub fn needed(backups: &[Backup], lineage: &Lineage, rules: &Rules, now: WallMil
     let opens = WallMillis(now.0.saturating_sub(rules.window_ms));
     let opens = rules.counts.wal_from(&newest).map_or(opens, |from| from.min(opens));
 
-    // Each timeline that was in use in the window: no later one had a backup before.
+    // A timeline was in use during the window unless a later one had a backup before the window
+    // opened.
     let left = |timeline: Timeline| {
         if without(Mutant::NewestTimelineAlone) {
             return lineage.keys().last() != Some(&timeline);
@@ -177,7 +179,8 @@ pub fn needed(backups: &[Backup], lineage: &Lineage, rules: &Rules, now: WallMil
         let mut before = backups.iter().filter(|b| b.began <= opens).map(|b| b.start.0);
         before.any(|other| {
             let mut ancestors = lineage.get(&other).into_iter().flatten();
-            // One that a restore in place has given up has no descendant. Epochs grow, up to the current one.
+            // A timeline abandoned by an in-place restore has no descendant. Epochs increase up to
+            // the current one.
             ancestors.any(|(ancestor, _)| *ancestor == timeline)
                 || rules.current.is_some_and(|current| timeline < other && other <= current)
         })
@@ -186,7 +189,7 @@ pub fn needed(backups: &[Backup], lineage: &Lineage, rules: &Rules, now: WallMil
     for timeline in known.collect::<BTreeSet<_>>().into_iter().filter(|timeline| !left(*timeline)) {
         let path = path(lineage, timeline);
         let on_path = || backups.iter().filter(|backup| leads(backup, &path));
-        // From this one the first moment of the window is reached, and all later ones.
+        // The base backup reaches the start of the window and all later points.
         let is_good = |backup: &Backup| backup.good || without(Mutant::DamagedIsBase);
         let base = on_path()
             .filter(|backup| is_good(backup) && backup.ended <= opens)
@@ -200,14 +203,14 @@ pub fn needed(backups: &[Backup], lineage: &Lineage, rules: &Rules, now: WallMil
                 on_path().for_each(|backup| needed.keep(backup, Reason::Window));
                 match on_path().min_by_key(|backup| backup.start) {
                     Some(oldest) => needed.add(&path, oldest.start, None),
-                    // The first backup may be under way.
+                    // The first backup may still be running.
                     None => needed.add(&path, (path[0].0, Lsn(0)), None),
                 }
             }
         }
     }
 
-    // Backups that stay for another reason, each with the log that makes it consistent.
+    // Backups that are kept for another reason, each with the WAL that makes it consistent.
     let mut kept = rules.counts.select(&newest);
     for backup in backups {
         let verified =
@@ -223,7 +226,7 @@ pub fn needed(backups: &[Backup], lineage: &Lineage, rules: &Rules, now: WallMil
         needed.keep(backup, reason);
         needed.add(&path(lineage, backup.stop.0), backup.start, Some(backup.stop));
     }
-    // A recovery reads a segment from its first byte on, wherever a backup or a timeline begins in it.
+    // A recovery reads a segment from its first byte, wherever a backup or a timeline begins in it.
     let segment = rules.segment_bytes.unwrap_or(FOLDER_BYTES);
     for part in needed.log.values_mut().flatten().filter(|_| !without(Mutant::SegmentCut)) {
         part.start.0 -= part.start.0 % segment;
@@ -231,16 +234,17 @@ pub fn needed(backups: &[Backup], lineage: &Lineage, rules: &Rules, now: WallMil
     needed
 }
 
-/// What to do about objects that are needed no more.
+/// The next step for unneeded objects.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Due {
-    /// To be removed now: this was found a day ago, and ever since.
+    /// Objects to remove now: they have been unneeded for the whole grace period.
     pub remove: BTreeSet<String>,
-    /// What is needed no more, and since when. To be remembered until the next time.
+    /// All unneeded objects, and since when. They are stored for the next run.
     pub marks: BTreeMap<String, WallMillis>,
 }
 
-/// Judges objects that are needed no more, by the marks of the last time. One that was needed in between begins anew.
+/// Applies the grace period to unneeded objects, given the marks of the last run. The period
+/// restarts for an object that was needed in between.
 pub fn due(
     unneeded: BTreeSet<String>,
     marks: &BTreeMap<String, WallMillis>,

@@ -1,4 +1,5 @@
-//! What is written is compressed and encrypted, and bound to its name: an object that was renamed does not open.
+//! Compression and encryption of repository objects (zstd, AES-256-GCM). An object is bound to its
+//! name, so a renamed one fails to decrypt.
 
 use std::cell::RefCell;
 use std::cmp::Reverse;
@@ -13,9 +14,9 @@ use zstd::bulk::{Compressor, Decompressor};
 use crate::Error;
 use crate::keys::material::{Key, generation, hex};
 
-/// Level of zstd: the fastest that still compresses well.
+/// The zstd level: the fastest that still compresses well.
 const LEVEL: i32 = 1;
-/// Bytes of a key's number, with which everything begins.
+/// Size of the key number at the start of every encrypted object.
 const NUMBER: usize = 4;
 /// Maximum number of unknown key numbers that are remembered. Damaged objects yield arbitrary ones.
 const UNKNOWN_MAX: usize = 64;
@@ -65,13 +66,14 @@ impl std::fmt::Debug for Seal {
     }
 }
 
-// Their memory is a megabyte, and costs more than the work on a small block.
+// The zstd contexts are reused: each takes a megabyte, and creating one costs more than processing
+// a small block.
 thread_local! {
     static COMPRESSOR: RefCell<Option<Compressor<'static>>> = const { RefCell::new(None) };
     static DECOMPRESSOR: RefCell<Option<Decompressor<'static>>> = const { RefCell::new(None) };
 }
 
-/// Does it with this thread's own, which is made where there is none yet.
+/// Runs `work` with this thread's zstd context, which is created on first use.
 fn with<T, R>(
     kept: &'static std::thread::LocalKey<RefCell<Option<T>>>,
     new: impl FnOnce() -> std::io::Result<T>,
@@ -84,14 +86,14 @@ fn with<T, R>(
 }
 
 impl Seal {
-    /// With this key.
+    /// Creates a cipher with one key.
     pub fn new(key: &[u8; 32]) -> Self {
         let seal = Self::empty();
         seal.add(key);
         seal
     }
 
-    /// Without a key yet. It must get one before it encrypts.
+    /// Creates a cipher without keys. It must get one before it encrypts.
     pub(crate) fn empty() -> Self {
         Self(Arc::default())
     }
@@ -130,7 +132,7 @@ impl Seal {
         self.0.unknown.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Numbers of keys that were needed to open an object, and that nobody has searched for yet.
+    /// Numbers of keys that were needed to decrypt an object and have not been searched for yet.
     pub(crate) fn wanted_keys(&self) -> Vec<[u8; NUMBER]> {
         self.unknown().iter().filter(|(_, searched)| !**searched).map(|(key, _)| *key).collect()
     }
@@ -154,17 +156,17 @@ impl Seal {
         entry
     }
 
-    /// The number of a key, which everything begins with that was closed with it.
+    /// The number of a key. Every object encrypted with the key begins with it.
     pub fn number(key: &[u8; 32]) -> [u8; NUMBER] {
         let key = hmac::Key::new(hmac::HMAC_SHA256, key);
         let all = hmac::sign(&key, b"quorate backup key number");
         all.as_ref().first_chunk().copied().expect("SHA-256 has 32 bytes")
     }
 
-    /// Compresses and encrypts `plain`, which is to be known as `name`.
+    /// Compresses and encrypts `plain` as the object `name`.
     ///
     /// # Panics
-    /// The system has no random numbers.
+    /// The system's random number generator fails.
     pub fn close(&self, name: &str, plain: &[u8]) -> Vec<u8> {
         let mut nonce = [0; NONCE_LEN];
         getrandom::fill(&mut nonce).expect("the system has random numbers");
@@ -174,7 +176,7 @@ impl Seal {
         let mut sealed = Vec::with_capacity(NUMBER + NONCE_LEN + most + AES_256_GCM.tag_len());
         sealed.extend(number);
         sealed.extend(nonce);
-        // In its place at once: a piece of the log has 16 MB.
+        // Compress directly into the output buffer: a WAL chunk has 16 MB.
         let mut room = Cursor::new(&mut sealed);
         room.set_position((NUMBER + NONCE_LEN) as u64);
         with(&COMPRESSOR, || Compressor::new(LEVEL), |by| by.compress_to_buffer(plain, &mut room))
@@ -187,10 +189,10 @@ impl Seal {
         sealed
     }
 
-    /// What [`Seal::close`] made, of `length` bytes at most.
+    /// Decrypts and decompresses the output of [`Seal::close`], up to `length` bytes.
     ///
     /// # Errors
-    /// It is not that, or not of this name or key.
+    /// The object is corrupt or too long, or was encrypted under another name or key.
     pub fn open(&self, name: &str, sealed: &[u8], length: usize) -> Result<Vec<u8>, Error> {
         let damaged = |why: &str| Error::Damaged { name: name.to_owned(), why: why.to_owned() };
         let short = || damaged("it is too short");
@@ -205,7 +207,7 @@ impl Seal {
         let mut rest = rest.to_vec();
         let packed = key.open_in_place(unique, about, &mut rest);
         let packed = packed.map_err(|_| damaged("it has changed, or had another name"))?;
-        // It says how long it is: `length` may be much more than there is memory to reserve.
+        // Use the size in the frame header: `length` may be far more than can be allocated.
         let said = zstd::zstd_safe::get_frame_content_size(packed).ok().flatten();
         let length = match said.map(usize::try_from) {
             Some(Ok(said)) if said <= length => said,

@@ -1,19 +1,11 @@
-//! All places of a backup as one: written everywhere, read from any, healed from each other.
+//! All backup repositories of a cluster as one object store: writes go to all, reads come from any,
+//! and missing objects are copied between them.
 //!
-//! ```text
-//!   place    a site as the operator writes it, and what is wrong with it
-//!   store    from there to the store that answers
-//!   trouble  what a refusal means, and what to do about it
-//!   site     one site: requests with deadlines, and what it lacks
-//!   owner    whose place it is
-//!   heal     what one lacks is copied from another
-//!   selection  single repositories, their outages and their damage
-//! ```
-//!
-//! Every site is written at once, and as many as `write_sites` says are enough to go on. Reads take the first
-//! content that is what it should be. An object is missing only where every site has said so: an error is no answer.
+//! A write goes to all repositories concurrently, and succeeds if `write_sites` of them have it. A
+//! read takes the first valid copy. An object is missing only if every repository says so: an error
+//! proves nothing.
 
-// Real stores and real time: the simulator has none.
+// This module uses real stores and real time, which the simulator lacks.
 #![allow(clippy::disallowed_methods)]
 
 mod heal;
@@ -49,50 +41,50 @@ use site::Site;
 pub use site::requests::Requests;
 use trouble::{Cause, Trouble};
 
-/// How long a site that failed is asked again, if no other can do it.
+/// Time for which a failed request is retried if no other repository can serve it.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How long whoever is in a hurry waits for a site, once enough others have answered.
+/// Wait for the remaining repositories in quorum-only mode, once enough have responded.
 const GRACE: Duration = Duration::from_secs(2);
-/// How often a site is asked again although others have done it.
+/// Maximum attempts of a write to one repository after enough others have succeeded.
 const TRIES_BESIDE: u32 = 3;
-/// The first pause between two tries, and the longest.
+/// Initial and maximum backoff between retries.
 const PAUSE: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// What a list says of an object.
+/// An entry of a listing.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Object {
-    /// Its name, below the place.
+    /// The object's name, relative to the prefix.
     pub name: String,
-    /// Its length in bytes.
+    /// The object's size.
     pub bytes: u64,
 }
 
-/// How a site does.
+/// The health of one repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Health {
-    /// Its address, as the operator wrote it.
+    /// The repository's configured address.
     pub site: String,
-    /// Why it does not work, with what to do where that is known.
+    /// The current failure, with a hint if one is known.
     pub why: Option<String>,
-    /// How many objects it is known to lack that another site has.
+    /// Number of objects that it is known to lack and another repository has.
     pub lacks: usize,
 }
 
-/// All places of a cluster's backups, as one.
+/// All backup repositories of a cluster, used as one store.
 #[derive(Debug, Clone)]
 pub struct Sites {
     sites: Arc<[Site]>,
-    /// What all names begin with.
+    /// The prefix of all names.
     base: String,
-    /// How many sites have to have an object before it counts as written.
+    /// Number of repositories that must have an object before it counts as written.
     needed: usize,
     patience: Duration,
-    /// Whether sites that are away are left out of questions.
+    /// Whether reads and listings skip unreachable repositories.
     spares_absent: bool,
-    /// Whether a silent site is left behind where others suffice.
+    /// Whether an unresponsive repository is abandoned once enough others have responded.
     hurried: bool,
-    /// Whose place it has to be before anything is written.
+    /// The owner and identities that are checked before any write.
     claim: Option<Arc<Claim>>,
     /// Set for a selection of the repositories, which must not be written to.
     read_only: bool,
@@ -100,7 +92,7 @@ pub struct Sites {
     observed: Arc<[Observed]>,
 }
 
-/// The pauses between tries, until patience ends.
+/// Exponential backoff with a total timeout.
 struct Tries {
     began: Instant,
     pause: Duration,
@@ -113,7 +105,7 @@ impl Tries {
         Self { began: Instant::now(), pause: PAUSE, patience, count: 0 }
     }
 
-    /// Waits for the next try; false where there is none.
+    /// Waits for the next attempt. Returns false if the timeout allows none.
     async fn again(&mut self) -> bool {
         self.count += 1;
         if self.began.elapsed() + self.pause > self.patience {
@@ -126,10 +118,11 @@ impl Tries {
 }
 
 impl Sites {
-    /// These sites. None is asked anything yet: one that is away does not matter if another is there.
+    /// Opens these repositories without sending a request, so an unreachable one does not matter
+    /// while another works.
     ///
     /// # Errors
-    /// Settings are wrong; the text has all problems, with what to change.
+    /// The settings are invalid. The message lists all problems, with hints.
     pub fn open(places: &[Place], write_sites: usize) -> Result<Self, Error> {
         let mut problems = problems(places);
         if places.is_empty() {
@@ -160,10 +153,10 @@ impl Sites {
         })
     }
 
-    /// A directory alone.
+    /// Opens a single directory repository.
     ///
     /// # Errors
-    /// It is not there.
+    /// The directory does not exist.
     pub fn directory(path: &Path) -> Result<Self, Error> {
         let address = path.display().to_string();
         if !path.is_dir() {
@@ -172,44 +165,47 @@ impl Sites {
         Self::open(&[Place { address, ..Place::default() }], 1)
     }
 
-    /// What is below these parts of names, such as `main/7318…`, as if there was nothing else. Sites and what is known
-    /// of them stay shared.
+    /// Returns a view of the objects below a prefix, such as `main/7318…`. The repositories and
+    /// their health stay shared.
     #[must_use]
     pub fn below(&self, parts: &str) -> Self {
         Self { base: self.full(parts), ..self.clone() }
     }
 
-    /// The same, but sites that fail are asked again for so long.
+    /// Sets the time for which failed requests are retried.
     #[must_use]
     pub fn patience(self, patience: Duration) -> Self {
         Self { patience, ..self }
     }
 
-    /// The same, where questions are answered by the sites that are there. So "missing" may be wrong: it is for whoever then
-    /// writes once more, or asks again later, and never for whoever removes something or ends a recovery.
+    /// Returns a view in which only the reachable repositories serve reads and listings. "Missing"
+    /// may then be wrong: use it if the caller writes again or retries later, and never to delete
+    /// objects or to end a recovery.
     #[must_use]
     pub fn available(&self) -> Self {
         Self { spares_absent: true, ..self.clone() }
     }
 
-    /// The same for whoever is in a hurry, as the log is, or is so no more. In a hurry nobody waits for a silent site where
-    /// others suffice, nor tries it again: that is left to [`Sites::catch_up`], which has to run beside.
+    /// Returns a view with quorum-only mode on or off. In that mode, which WAL archiving uses, an
+    /// unresponsive repository is neither awaited nor retried if the others suffice. That is left
+    /// to [`Sites::catch_up`], which must run concurrently.
     #[must_use]
     pub fn hurried(&self, hurried: bool) -> Self {
         Self { hurried, ..self.clone() }
     }
 
-    /// Whether a site is left alone, if others suffice.
+    /// Checks whether a repository is avoided if the others suffice.
     fn rests(&self, site: &Site) -> bool {
         site.rests() || self.hurried && site.is_late() || self.rejected(site).is_some()
     }
 
-    /// Whether a question does without this site.
+    /// Checks whether a read or listing may do without this repository.
     fn spares(&self, site: &Site) -> bool {
         self.spares_absent && self.rests(site) && self.sites.iter().any(|other| !self.rests(other))
     }
 
-    /// Why a site is not even asked, in a hurry and where `enough` others are there.
+    /// Returns the error for a repository that is not even asked, because it is unresponsive and
+    /// `enough` others are available.
     fn leaves(&self, site: &Site, enough: usize) -> Option<Trouble> {
         let others = || self.sites.iter().filter(|other| !self.rests(other)).count();
         let is_left = self.hurried && site.is_late() || self.is_skipped(site);
@@ -220,7 +216,8 @@ impl Sites {
         Trouble::new(Cause::Silent, site.why().unwrap_or_else(|| "it is late".to_owned()))
     }
 
-    /// The answers to one request for each site, in their order. In a hurry those of `enough` sites will do.
+    /// Runs one request per repository and returns the results in order. In quorum-only mode,
+    /// `enough` successes suffice.
     async fn each<T, F>(&self, enough: usize, requests: Vec<F>) -> Vec<Result<T, Trouble>>
     where
         F: Future<Output = Result<T, Trouble>>,
@@ -259,7 +256,7 @@ impl Sites {
         }
     }
 
-    /// A name at the sites, as callers know it.
+    /// Strips the prefix from a full object name.
     fn short<'a>(&self, full: &'a str) -> &'a str {
         full.strip_prefix(&self.base).unwrap_or(full).trim_start_matches('/')
     }
@@ -268,7 +265,7 @@ impl Sites {
         Error::Site { site: site.address().to_owned(), why: trouble.why.clone() }
     }
 
-    /// How each site does.
+    /// Returns the health of each repository.
     pub fn health(&self) -> Vec<Health> {
         let health = |site: &Site| Health {
             site: site.address().to_owned(),
@@ -278,16 +275,16 @@ impl Sites {
         self.sites.iter().map(health).collect()
     }
 
-    /// A number that grows for as long as some site answers.
+    /// A counter that increases as long as some repository responds.
     pub fn answers(&self) -> u64 {
         self.sites.iter().map(Site::answers).sum()
     }
 
-    /// Writes an object that is new. One with the same content may be there already: an answer that was lost is no
-    /// error.
+    /// Writes a new object. An existing one with the same content is no error, since a response may
+    /// have been lost.
     ///
     /// # Errors
-    /// Too few sites have it, or one has another content by this name.
+    /// Too few repositories have it, or one has different content under this name.
     pub async fn create(&self, name: &str, content: Bytes) -> Result<(), Error> {
         self.ensure_writable()?;
         let name = &self.full(name);
@@ -317,7 +314,7 @@ impl Sites {
         }
     }
 
-    /// Writes to one site, and tries again as long as that matters.
+    /// Writes to one repository, and retries as long as the result matters.
     async fn write(
         &self,
         at: usize,
@@ -355,27 +352,27 @@ impl Sites {
         }
     }
 
-    /// An object; `None` if every site says that it has none of this name.
+    /// Reads an object; `None` if every repository reports it as missing.
     ///
     /// # Errors
-    /// It is not known whether it is there.
+    /// It is unknown whether the object exists.
     pub async fn read(&self, name: &str) -> Result<Option<Bytes>, Error> {
         self.read_as(name, None, Ok).await
     }
 
-    /// Some bytes of an object; `None` as with [`Sites::read`].
+    /// Reads a range of an object; `None` as with [`Sites::read`].
     ///
     /// # Errors
-    /// As there, and where it is shorter.
+    /// As there, or the object is too short.
     pub async fn read_range(&self, name: &str, range: Range<u64>) -> Result<Option<Bytes>, Error> {
         self.read_as(name, Some(range), Ok).await
     }
 
-    /// What [`Seal::close`] made of `length` bytes at most, opened. Where one site has it damaged, another's is taken,
-    /// and the first is mended later.
+    /// Reads and decrypts an object of at most `length` bytes. If one repository's copy is damaged,
+    /// another's is used and the first is repaired later.
     ///
     /// # Errors
-    /// As with [`Sites::read`], and where no site has it whole.
+    /// As with [`Sites::read`], or no repository has an intact copy.
     pub async fn open_sealed(
         &self,
         seal: &Seal,
@@ -385,10 +382,11 @@ impl Sites {
         self.read_as(name, None, |sealed| seal.open(name, &sealed, length)).await
     }
 
-    /// An object, or some bytes of it, as `open` makes something of them: the first content with which it succeeds.
+    /// Reads an object or a range of it, and returns the result of `open` for the first copy that
+    /// `open` accepts.
     ///
     /// # Errors
-    /// As with [`Sites::read_range`], and the error of `open` where it succeeds with none.
+    /// As with [`Sites::read_range`], or the error of `open` if it accepts no copy.
     pub async fn read_as<T>(
         &self,
         name: &str,
@@ -412,7 +410,7 @@ impl Sites {
         loop {
             let (mut lacking, mut damaged, mut failed) = (Vec::new(), None, Vec::new());
             let key_count = self.keys().map_or(0, crate::Keys::count);
-            // Those that work first.
+            // Try healthy repositories first.
             let (awake, resting): (Vec<_>, Vec<_>) =
                 self.sites.iter().partition(|site| !self.rests(site));
             for site in awake.into_iter().chain(resting) {
@@ -461,17 +459,19 @@ impl Sites {
         }
     }
 
-    /// All objects below `prefix` (whole parts of names) whose names come after `after`, in order of their names.
+    /// Lists the objects below `prefix` (whole path components) whose names sort after `after`, in
+    /// name order.
     ///
     /// # Errors
-    /// Not every site has answered, so something may lack. [`Sites::answering`] leaves such sites out.
+    /// A repository does not respond, so the listing could be incomplete. [`Sites::answering`]
+    /// leaves such repositories out.
     pub async fn list(&self, prefix: &str, after: &str) -> Result<Vec<Object>, Error> {
         let prefix = &self.full(prefix);
         let after = &if after.is_empty() { String::new() } else { self.full(after) };
         let mut all = BTreeMap::new();
         for objects in self.ask_all(|site| site.list(prefix, after)).await? {
             for object in objects {
-                // A shorter one is the rest of a write that ended too early.
+                // A shorter copy is left from an interrupted write.
                 let bytes: &mut u64 = all.entry(object.name).or_default();
                 *bytes = object.bytes.max(*bytes);
             }
@@ -481,8 +481,8 @@ impl Sites {
         Ok(all.into_iter().map(object).collect())
     }
 
-    /// For each site what `add` makes of its objects below `prefix`, in whatever order they come: for lists that are too long
-    /// to keep.
+    /// Folds each repository's objects below `prefix` with `add`, in any order. It is meant for
+    /// listings that are too long to keep in memory.
     ///
     /// # Errors
     /// As with [`Sites::list`].
@@ -498,7 +498,7 @@ impl Sites {
         self.ask_all(|site| site.fold(prefix, "", add)).await
     }
 
-    /// The names directly below `prefix` that have something below them, in order: such as all clusters of a place.
+    /// Lists the folders directly below `prefix` in order, such as all clusters of a repository.
     ///
     /// # Errors
     /// As with [`Sites::list`].
@@ -511,15 +511,16 @@ impl Sites {
         Ok(all)
     }
 
-    /// Removes objects. One that is gone already is no error. A site that has failed lately is not waited for.
+    /// Removes objects. A missing one is no error. A repository that has failed recently is not
+    /// awaited.
     ///
     /// # Errors
-    /// A site still has one of them, or may have. The others have them no more.
+    /// A repository may still have one of the objects. The others have removed them.
     pub async fn remove(&self, names: &[String]) -> Result<(), Error> {
         self.remove_where(names, |_| true).await
     }
 
-    /// The same for objects whose place `by` has taken. A site that has missed that keeps them.
+    /// Removes objects that `by` has replaced. A repository that lacks `by` keeps them.
     ///
     /// # Errors
     /// As with [`Sites::remove`].
@@ -553,7 +554,8 @@ impl Sites {
         gone.await.map(drop)
     }
 
-    /// Asks all sites at once, each until it answers or patience ends. Every one has to that is not spared.
+    /// Sends a request to all repositories concurrently, with retries. Each must respond unless it
+    /// may be skipped.
     async fn ask_all<'a, T, F>(&'a self, ask: impl Fn(&'a Site) -> F) -> Result<Vec<T>, Error>
     where
         F: Future<Output = Result<T, Trouble>>,
@@ -583,16 +585,17 @@ impl Sites {
             }
         };
         let all = join_all(self.sites.iter().map(until)).await;
-        // Judged once all have answered: a site that is back may say so only after another has failed.
+        // Decide only after all have finished: a recovered repository may respond after another has
+        // failed.
         let is_enough = self.spares_absent && all.iter().any(Result::is_ok);
         all.into_iter().filter(|answer| answer.is_ok() || !is_enough).collect()
     }
 
-    /// The sites that answer now, alone, and why the others do not. For a restore after one has been lost: what only
-    /// the lost one had is not found.
+    /// Returns the repositories that respond now, and the errors of the others. It is meant for a
+    /// restore after a repository was lost: objects that only the lost one had are not found.
     ///
     /// # Errors
-    /// None answers, for as long as patience lasts.
+    /// None responds within the retry timeout.
     pub async fn answering(&self) -> Result<(Self, Vec<Error>), Error> {
         let mut tries = Tries::new(self.patience);
         loop {
@@ -645,7 +648,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_site_that_is_back_suffices_whichever_answers_first() {
-        // Which does is up to the threads that read directories.
+        // The order of responses depends on the threads that read directories.
         for round in 0..20 {
             let dir = tempfile::tempdir().unwrap();
             let site = |n: usize| dir.path().join(n.to_string());
@@ -670,7 +673,7 @@ mod tests {
         assert!(matches!(both.catch_up().await, Err(Error::Taken { .. })));
         assert_eq!(alone[1].read("a/2").await.unwrap().unwrap(), "two");
         assert_eq!(both.health()[1].lacks, 0);
-        // Nor does it give up what it has for something that it has not got yet.
+        // A repository also keeps objects whose replacement it has not received yet.
         alone[0].create("a/3", "both".into()).await.unwrap();
         both.compare(|name| name == "a/3").await.unwrap();
         both.remove_replaced(&["a/2".to_owned()], "a/3").await.unwrap();

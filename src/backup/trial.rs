@@ -1,11 +1,12 @@
-//! Restores that were tried: what became of each, written at the sites, so that all members know it.
+//! Test restore records, stored in the repositories so that all members see the results.
 //!
-//! Somebody else restores. This says when that is due, what follows from it for the next base backup, and what a person
-//! is told. A trial proves a backup and the log behind it, or finds out what is wrong while there is still another way.
+//! The restore itself runs elsewhere. This module decides when one is due, what its result means
+//! for the next base backup, and what to report. A test restore verifies a backup and the WAL after
+//! it, or finds damage while it can still be remedied.
 //!
 //! ```text
-//!   trial/WHEN-MEMBER   one test restore, sealed
-//!   trial/check-WHEN    the report of the last repository check, sealed
+//!   trial/WHEN-MEMBER   one test restore, encrypted
+//!   trial/check-WHEN    the report of the last repository check, encrypted
 //! ```
 
 mod source;
@@ -23,38 +24,37 @@ pub use self::verification::Verification;
 use crate::base::Summary;
 use crate::{Error, Seal, Sites};
 
-/// Where they are.
+/// Repository folder of the records.
 const FOLDER: &str = "trial";
 /// Check reports share the folder, so that one listing finds both. They sort after all test restores.
 pub(crate) const CHECK_PREFIX: &str = "trial/check-";
 /// Upper bound for a record. A check report lists all lost objects.
 const BYTES_MAX: usize = 64 << 20;
-/// So many are kept, and the last good one: the last ones decide, and the others are for people.
+/// Number of records to retain, in addition to the last successful one. Decisions use the newest
+/// records; the older ones are for operators.
 const KEPT: usize = 12;
 
-/// A restore that was tried.
+/// The result of one test restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trial {
-    /// The backup.
+    /// ID of the restored backup.
     pub backup: String,
-    /// Who tried.
+    /// Member that ran the test restore.
     pub member: String,
-    /// When it began.
     pub began: WallMillis,
-    /// When it ended.
     pub ended: WallMillis,
-    /// Up to where the log was replayed.
+    /// Timeline and LSN up to which WAL was replayed.
     pub until: (Timeline, Lsn),
-    /// What was looked at, besides that every block and the whole log are there.
+    /// Checks performed in addition to verifying that every block and all WAL are present.
     #[serde(default)]
     pub checked: Vec<String>,
-    /// What is wrong; `None` if all is well.
+    /// Description of the damage found, or `None` on success.
     #[serde(default)]
     pub damage: Option<String>,
     /// The repositories that were configured. Empty in records of earlier versions.
     #[serde(default)]
     pub repositories: Vec<String>,
-    /// Those that were read completely and can restore the backup alone.
+    /// The repositories that were read completely and can each restore the backup alone.
     #[serde(default)]
     pub verified_repositories: Vec<String>,
     /// Why the tables were not checked, if they were not.
@@ -65,7 +65,6 @@ pub struct Trial {
 /// Why a test restore did not check the tables.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Skipped {
-    /// The reason.
     pub why: String,
     /// True if `pg_amcheck` failed, false if this PostgreSQL does not have it.
     pub failed: bool,
@@ -89,15 +88,15 @@ impl Trial {
         }
     }
 
-    /// Tells all members.
+    /// Stores the record in the repositories and removes old records.
     ///
     /// # Errors
-    /// Nobody knows of it then.
+    /// The record could not be stored.
     pub async fn create(&self, sites: &Sites, seal: &Seal) -> Result<(), Error> {
         let name = self.name();
         let text = serde_json::to_vec(self).expect("it has texts and numbers only");
         sites.create(&name, seal.close(&name, &text).into()).await?;
-        // The record is stored. Old ones that stay now are removed the next time.
+        // The record is stored. Old records that cannot be removed now are removed next time.
         if let Err(error) = remove_old(&sites.available(), seal).await {
             tracing::warn!(%error, "old test restore records stay");
         }
@@ -109,10 +108,10 @@ impl Trial {
     }
 }
 
-/// All that are known, the newest last.
+/// Reads all test restore records, oldest first.
 ///
 /// # Errors
-/// It is not known which there are.
+/// The records cannot be listed or read.
 pub async fn read(sites: &Sites, seal: &Seal) -> Result<Vec<Trial>, Error> {
     Ok(Verification::read(sites, seal).await?.trials)
 }
@@ -128,7 +127,7 @@ pub async fn lost_objects(sites: &Sites, seal: &Seal) -> Result<BTreeSet<String>
     Ok(report.map(|report| report.lost).unwrap_or_default())
 }
 
-/// A record; `None` if it is gone or damaged.
+/// Reads and decrypts a record. Returns `None` if it is missing or damaged.
 async fn open<T: DeserializeOwned>(
     sites: &Sites,
     seal: &Seal,
@@ -156,7 +155,7 @@ pub(crate) fn check_name(ended: WallMillis, previous: Option<&String>) -> String
     format!("{CHECK_PREFIX}{:013}", ended.0.max(previous.map_or(0, |at| at.saturating_add(1))))
 }
 
-/// The records that are not about to be removed.
+/// Returns the names of the records that are not about to be removed.
 pub(crate) async fn current_names(sites: &Sites) -> Result<BTreeSet<String>, Error> {
     let (trials, mut checks) = names(sites).await?;
     Ok(trials.into_iter().rev().take(KEPT).chain(checks.pop()).collect())
@@ -175,7 +174,7 @@ async fn remove_old(sites: &Sites, seal: &Seal) -> Result<(), Error> {
     sites.remove(&old).await
 }
 
-/// The backups whose last trial has failed. The newest trial is the last.
+/// Returns the backups whose latest test restore failed. `trials` is ordered oldest first.
 pub fn failed(trials: &[Trial]) -> BTreeSet<String> {
     let mut failed = BTreeSet::new();
     for trial in trials {
@@ -187,21 +186,21 @@ pub fn failed(trials: &[Trial]) -> BTreeSet<String> {
     failed
 }
 
-/// What follows from the trials until now.
+/// Conclusions from the test restores so far.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Verdict {
-    /// The last backup that was proven, and when.
+    /// The last backup that was verified, and when.
     pub verified: Option<(String, WallMillis)>,
-    /// What is wrong, and what happens about it.
+    /// Description of the damage and of the next step.
     pub damage: Option<String>,
-    /// Whether the next base backup must refer to nothing that is there, and cannot wait.
+    /// Whether a full base backup, which reuses no stored data, must be taken immediately.
     pub anew: bool,
-    /// Since when a restore is to be tried; in the future if it is not due yet. `None` if there is nothing to try, or
-    /// nobody wants to.
+    /// When the next test restore is due, which may be in the future. `None` if there is no backup
+    /// to test or test restores are disabled.
     pub due: Option<WallMillis>,
 }
 
-/// Judges the trials, the newest last, by the newest base backup.
+/// Evaluates the test restores, oldest first, against the newest base backup.
 pub fn judge(trials: &[Trial], newest: Option<&Summary>, every: Option<Duration>) -> Verdict {
     let good = trials.iter().rfind(|trial| trial.damage.is_none());
     let verified = good.map(|trial| (trial.backup.clone(), trial.ended));
@@ -220,7 +219,7 @@ pub fn judge(trials: &[Trial], newest: Option<&Summary>, every: Option<Duration>
         let due = due.map(|(_, every)| later(last.ended, every));
         return Verdict { verified, due, ..Verdict::default() };
     };
-    // One that was taken anew shows whether the backup was damaged, or the data itself is.
+    // A new full backup shows whether the backup or the data itself is damaged.
     let since = newest.filter(|newest| newest.began > last.began);
     let first = trials.iter().rev().nth(1).is_none_or(|before| before.damage.is_none());
     let next = match (first, since.is_some()) {
@@ -275,16 +274,17 @@ mod tests {
     #[test]
     fn what_a_trial_means_for_the_next_backup_and_the_next_trial() {
         let (good, bad) = (|at| trial(at, None), |at| trial(at, Some("no log")));
-        // Trials, the newest backup, and then: what was verified, whether to take one anew, and when to try.
+        // Columns: test restores, newest backup, verified backup, whether a full backup is needed,
+        // and when the next test is due.
         let cases = [
             (vec![], None, None, false, None),
             (vec![], Some(10), None, false, Some(15)),
             (vec![good(20)], Some(10), Some("b20"), false, Some(125)),
             (vec![good(20)], Some(30), Some("b20"), false, Some(125)),
-            // At once, and then it is tried at once.
+            // After a failure, a full backup is taken immediately and then tested immediately.
             (vec![good(20), bad(130)], Some(120), Some("b20"), true, None),
             (vec![good(20), bad(130)], Some(140), Some("b20"), false, Some(145)),
-            // That did not help: no more often than usual from now on.
+            // The full backup failed too, so the normal interval applies from now on.
             (vec![bad(130), bad(150)], Some(140), None, false, None),
             (vec![bad(130), bad(150)], Some(240), None, false, Some(255)),
             (vec![bad(130), good(150)], Some(140), Some("b150"), false, Some(255)),
@@ -314,7 +314,7 @@ mod tests {
         }
         assert_eq!(read(&sites, &seal).await.unwrap(), all[2..]);
         assert_eq!(failed(&all), ["b14".to_owned()].into());
-        // However many fail after it.
+        // The last successful record is retained however many failures follow.
         for at in 15..30 {
             trial(at, Some("spoiled")).create(&sites, &seal).await.unwrap();
         }

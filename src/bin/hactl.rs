@@ -1,4 +1,5 @@
-//! `hactl`: shows and changes the clusters of a control plane. All of it is in the library.
+//! Entry point of `hactl`, which shows and changes the clusters of a control plane. The
+//! implementation is in the library.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! `hanode`: the daemon, one a node.
+//! Entry point of `hanode`, the daemon that runs on each node.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -20,53 +20,55 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Task {
-    /// Runs the node in the foreground. SIGTERM ends the daemon and leaves PostgreSQL running for
-    /// the next one to take over; SIGINT stops PostgreSQL too.
+    /// Runs the node in the foreground. SIGTERM stops the daemon and leaves PostgreSQL running for
+    /// the next daemon to take over; SIGINT stops PostgreSQL too.
     Run {
         /// The configuration file.
         #[arg(long, short)]
         config: PathBuf,
     },
-    /// Joins a control plane with a join file of `hactl node add`: writes configuration and secret,
-    /// and runs.
+    /// Joins a control plane with a join file from `hactl node add`: writes the configuration and
+    /// the secret, and runs the node.
     Join {
         /// The join file. It is a secret: remove it once the node runs.
         #[arg(long, short)]
         file: PathBuf,
-        /// Where the configuration is written.
+        /// Path of the configuration file to write.
         #[arg(long, short, default_value = "/etc/quorate/hanode.toml")]
         config: PathBuf,
-        /// Where the secret is written, mode 0600; by default `secret` beside the configuration.
+        /// Path of the secret file to write, with mode 0600; by default `secret` next to the
+        /// configuration.
         #[arg(long)]
         secret_file: Option<PathBuf>,
         /// The node's data directory.
         #[arg(long, default_value = "/var/lib/quorate")]
         data_dir: PathBuf,
-        /// Where it listens, IP:PORT; by default the address that it was added with.
+        /// Listen address, IP:PORT; by default the address that the node was added with.
         #[arg(long)]
         listen: Option<std::net::SocketAddr>,
-        /// A file with further sections, with the sections `cluster` and `member`, say.
+        /// A file with additional sections, such as `cluster` and `member`.
         #[arg(long)]
         with: Option<PathBuf>,
-        /// Only writes the files.
+        /// Only writes the files, without starting the node.
         #[arg(long)]
         no_start: bool,
     },
-    /// Leads clients to the right PostgreSQL: on a node, which starts it by itself, or alone on the host
-    /// of an application. SIGTERM lets clients go on that are there; SIGINT does not. Alone, it
-    /// reloads its file and its program on SIGHUP.
+    /// Routes client connections to the right PostgreSQL server: on a node, which starts it
+    /// automatically, or standalone on an application host. SIGTERM lets connected clients
+    /// continue; SIGINT does not. A standalone proxy reloads its configuration and its executable
+    /// on SIGHUP.
     Proxy {
         /// The configuration file, with a section [proxy].
         #[arg(long, short)]
         config: PathBuf,
     },
-    /// Looks after the backups of this node's members. The daemon starts it by itself.
+    /// Runs backups and WAL archiving for this node's members. The daemon starts it automatically.
     Backup {
         /// The configuration file, with a section [backup].
         #[arg(long, short)]
         config: PathBuf,
     },
-    /// Copies the data of a cluster from its backups. The daemon starts it by itself.
+    /// Clones the data of a cluster from its backups. The daemon starts it automatically.
     #[command(hide = true)]
     Copy {
         #[arg(long)]
@@ -86,28 +88,29 @@ enum Task {
         #[arg(long = "tablespace", value_parser = quorate_backup::daemon::copy::tablespace)]
         tablespaces: Vec<(u32, PathBuf)>,
     },
-    /// Checks a configuration file, and whether this machine fits it.
+    /// Checks a configuration file, and whether this machine meets its requirements.
     Check {
         /// The configuration file.
         #[arg(long, short)]
         config: PathBuf,
     },
-    /// Stops this node's PostgreSQL members in order, and its daemon.
+    /// Cleanly stops this node's PostgreSQL members and its daemon.
     Stop {
         /// The configuration file.
         #[arg(long, short)]
         config: PathBuf,
-        /// Longest time to wait, in seconds.
+        /// Timeout, in seconds.
         #[arg(long, default_value_t = 60)]
         timeout: u64,
     },
-    /// Writes manual pages and completions of all shells into a directory.
+    /// Writes manual pages and completions for all shells into a directory.
     #[command(hide = true)]
     Manual(ManualArgs),
 }
 
 fn main() -> ExitCode {
-    // The guard is this program under another name. It comes first: no thread, no open file.
+    // The guard is a subcommand of this program. It must start before any thread is spawned or file
+    // is opened.
     let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
     if arguments.first().is_some_and(|a| a == "guard") {
         std::process::exit(quorate_guard::main(arguments.get(1..).unwrap_or_default()));
@@ -115,7 +118,8 @@ fn main() -> ExitCode {
     if let Some(code) = quorate_backup::daemon::fetch::asked(&arguments) {
         return code;
     }
-    // And so is `hactl` where it is installed: it would be half as large again by itself.
+    // The installed `hactl` is this program under another name. A separate binary would add half
+    // the size again.
     if name().is_some_and(|name| name == "hactl") {
         return quorate_cli::main();
     }
@@ -161,15 +165,15 @@ fn main() -> ExitCode {
     }
 }
 
-/// The name that this program was called by.
+/// Returns the name that this program was invoked by.
 fn name() -> Option<OsString> {
     let called = PathBuf::from(std::env::args_os().next()?);
     called.file_name().map(OsString::from)
 }
 
 fn run(file: PathBuf) -> ExitCode {
-    // A task that panics must not leave the others to go on as if it were there: the process ends,
-    // PostgreSQL runs on under its guard, and the next daemon takes it over.
+    // After a task panics, the others must not continue without it. The process aborts, PostgreSQL
+    // continues under its guard, and the next daemon takes it over.
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         hook(panic);
@@ -183,14 +187,15 @@ fn run(file: PathBuf) -> ExitCode {
         }
         let runtime = runtime()?;
         let outcome = runtime.block_on(quorate_node::run(config, journal));
-        // A thread that is stuck on a frozen disk must not keep the daemon from ending.
+        // A thread that is stuck on a frozen disk must not prevent the daemon from exiting.
         runtime.shutdown_timeout(std::time::Duration::from_secs(1));
         outcome?;
         Ok(())
     }))
 }
 
-/// A session that fails must not end the others, so here a panic ends its task alone.
+/// Runs the proxy. A panic terminates only its task, so that one failing session does not affect
+/// the others.
 fn proxy(file: &std::path::Path) -> anyhow::Result<()> {
     let (task, format) = match ProxyHost::load(file)? {
         Some(host) => (quorate_proxy::daemon::Task::of_host(&host)?, LogFormat::Text),
@@ -200,13 +205,13 @@ fn proxy(file: &std::path::Path) -> anyhow::Result<()> {
         }
     };
     telemetry::start(format);
-    // Clients have threads of their own.
+    // Client sessions run on their own threads.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(quorate_proxy::daemon::run(task))?;
     Ok(())
 }
 
-/// What fails for one member must not end the others.
+/// Runs the backup process. A failure for one member must not stop the others.
 fn backup(file: &std::path::Path) -> anyhow::Result<()> {
     let config = Config::load(file)?;
     telemetry::start(config.node.log_format);
@@ -222,7 +227,7 @@ fn copy(file: &std::path::Path, order: &quorate_backup::daemon::copy::Order) -> 
     Ok(())
 }
 
-/// Writes what a join file says; the path of the configuration.
+/// Writes the configuration and secret from a join file. Returns the path of the configuration.
 fn join(
     file: &std::path::Path,
     (config, secret, data_dir): (PathBuf, Option<PathBuf>, PathBuf),

@@ -1,4 +1,4 @@
-//! `hactl access`: who may call this control plane, and who did.
+//! `hactl access`: API tokens, encryption between nodes, and the audit log.
 
 use clap::{Args, Subcommand, ValueEnum};
 use quorate_client::Connection;
@@ -18,36 +18,38 @@ pub(super) struct AccessArgs {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Show the keys, and how callers and nodes are let in
+    /// Show the API tokens, and how callers and nodes are authenticated
     List,
-    /// Make a key, and print the hactl.toml of its owner. It is shown once
+    /// Create an API token, and print the hactl.toml for its owner. It is shown only once
     Add(AddArgs),
-    /// Remove a key: it opens nothing from then on
+    /// Revoke an API token
     Remove {
-        /// Its name
+        /// Name of the token
         name: String,
     },
-    /// Answer only callers with a key, and those on a node
+    /// Accept only callers with an API token, and local callers on a node
     Close,
-    /// Answer everybody who reaches a node
+    /// Accept every caller that can reach a node
     Open,
-    /// Say whether nodes have to encrypt what they say to each other
+    /// Set whether connections between nodes must be encrypted
     Encryption {
-        /// `automatic` requires it once all nodes do, `optional` allows plain connections
+        /// `automatic` requires encryption once all nodes use it, `optional` allows plain
+        /// connections
         how: EncryptionArg,
     },
-    /// Show who changed what, by which way and from where
+    /// Show the audit log: who changed what, how and from where
     Log,
 }
 
 #[derive(Debug, Args)]
 struct AddArgs {
-    /// Its name: of a person or a program
+    /// Name of the token's owner: a person or a program
     name: String,
-    /// What it opens: `viewer` looks, `operator` switches over, restarts and pauses, `admin` does all
+    /// The role: `viewer` can read, `operator` can also switch over, restart and pause, `admin` can
+    /// do everything
     #[arg(long, value_enum)]
     role: RoleArg,
-    /// For how long it holds, such as 90d or 12h. Default: for ever
+    /// How long the token is valid, such as 90d or 12h. Default: forever
     #[arg(long = "for", value_name = "TIME", value_parser = when::length)]
     holds: Option<std::time::Duration>,
 }
@@ -124,7 +126,8 @@ pub(super) async fn run(mut context: Context, args: &AccessArgs) -> Result<(), F
     }
 }
 
-/// Lists everybody who keeps access: while the API was open, anybody could add a token or a node.
+/// Lists the tokens and nodes that keep access. While the API was open, any caller could add a
+/// token or a node.
 async fn who_keeps_access(context: &mut Context) -> Result<String, Failure> {
     let access = access(context).await?;
     let nodes = context.client.list_nodes().await?.nodes;
@@ -177,7 +180,7 @@ async fn add(mut context: Context, args: &AddArgs) -> Result<(), Failure> {
     output::line(settings_of(&args.name, &added).trim_end())
 }
 
-/// The `hactl.toml` of the owner of a key.
+/// Renders the `hactl.toml` for the owner of an API token.
 fn settings_of(name: &str, added: &v1::AddKeyResponse) -> String {
     let endpoints: Vec<String> = added.endpoints.iter().map(|e| format!("\"{e}\"")).collect();
     format!(

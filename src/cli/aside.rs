@@ -44,7 +44,7 @@ fn rows(members: &[v1::Member]) -> Vec<Vec<Text>> {
             m.name.clone().into(),
             m.node.clone().into(),
             since.into(),
-            // Counting can take minutes.
+            // Measuring the size can take minutes.
             match a.bytes {
                 0 => "being counted".to_owned(),
                 counted => bytes(counted),

@@ -1,7 +1,7 @@
-//! `hactl backup`: what there is, one more, and the key.
+//! `hactl backup`: lists, takes, checks and exports backups, and manages their encryption keys.
 //!
-//! It works on the machine where it runs, by the section `[backup]` of a file there, and needs no control plane: that
-//! may be what was lost.
+//! It works locally from the `[backup]` section of a file, and needs no control plane, which may
+//! have been lost.
 
 mod accept;
 mod check;
@@ -30,7 +30,7 @@ use crate::progress::Progress;
 use crate::ps::CONFIG;
 use crate::resume::{self, ResumeArgs};
 
-/// How often progress is shown.
+/// Interval between progress updates.
 const SHOW: Duration = Duration::from_millis(500);
 
 /// Arguments of `hactl backup`.
@@ -44,11 +44,12 @@ pub(super) struct BackupArgs {
 
 #[derive(Debug, Subcommand)]
 enum Order {
-    /// List base backups, and say from when to when the clusters can be restored
+    /// List base backups, and show the time range to which each cluster can be restored
     List,
     /// Take a base backup of this node's member now
     Now {
-        /// Make a checkpoint at once, which costs the disk more, instead of waiting for the next one
+        /// Request an immediate checkpoint, which causes more I/O, instead of waiting for the next
+        /// one
         #[arg(long)]
         fast: bool,
     },
@@ -62,13 +63,14 @@ enum Order {
     },
     /// Run a test restore of the newest backup next to the data of this node's member
     Verify {
-        /// Read all repositories instead of the one whose turn it is, and restore into an empty directory
+        /// Read all repositories instead of the next in rotation, and restore into an empty
+        /// directory
         #[arg(long)]
         whole: bool,
     },
     /// Show which retention rule keeps each backup
     Retention(retention::System),
-    /// Keep a backup whatever the retention settings say
+    /// Keep a backup regardless of the retention settings
     Keep(retention::KeepArgs),
     /// Remove a backup, or apply the retention settings once
     Expire(retention::ExpireArgs),
@@ -76,25 +78,26 @@ enum Order {
     Export(export::ExportArgs),
     /// Write a range of WAL as plain segment files
     ExportWal(export::ExportWalArgs),
-    /// Print the key that opens the backups, to be kept where no node is
+    /// Print the encryption key of the backups, to be stored away from the nodes
     Key,
-    /// Encrypt new backups and WAL with a new key, which earlier printed keys do not open
+    /// Encrypt new backups and WAL with a new key. Keys that were printed earlier cannot decrypt
+    /// them
     RotateKey(key::RotateArgs),
     /// Use an empty or different location in place of the repository that was there, on all members
     AcceptRepository(accept::AcceptArgs),
     /// Print the cluster configuration that the repository stores
     Config(config::ConfigArgs),
-    /// Have a cluster that was restored into a new control plane go on with the backups of the lost one
+    /// Continue the backups of a lost cluster after it was restored into a new control plane
     Resume(ResumeArgs),
 }
 
-/// Where it is said where backups are.
+/// Options that locate the backup configuration, the key and the repository.
 #[derive(Debug, Args)]
 pub(super) struct File {
-    /// hanode's configuration on this node, or a file with the section [backup] alone
+    /// hanode's configuration on this node, or a file with only the section [backup]
     #[arg(long, global = true, value_name = "FILE", default_value = CONFIG)]
     config: PathBuf,
-    /// A file with the key as `hactl backup key` printed it, where the secret is lost
+    /// A file with the key as `hactl backup key` printed it, for when the secret is lost
     #[arg(long, global = true, value_name = "FILE")]
     key_file: Option<PathBuf>,
     /// Read only this repository: its address, or its number in the configuration (from 1). Not for commands that write
@@ -118,7 +121,7 @@ impl Order {
     }
 }
 
-/// What is known of backups on this machine.
+/// The backup configuration, repositories and credentials on this machine.
 #[derive(Clone)]
 pub(super) struct Known {
     pub(super) backup: Backup,
@@ -126,7 +129,7 @@ pub(super) struct Known {
     pub(super) sites: Sites,
     /// The index of that repository in the configuration.
     pub(super) repository: Option<usize>,
-    /// The node, where there is one.
+    /// The node's configuration, if this machine is a node.
     pub(super) node: Option<Config>,
     pub(super) secrets: Vec<String>,
     pub(super) key: Option<String>,
@@ -171,7 +174,7 @@ impl File {
                     || daemon::Error::NoBackup { file: self.config.display().to_string() };
                 let backup = node.backup.clone().ok_or_else(missing);
                 let backup = backup.map_err(|error| Failure::Usage(error.to_string()))?;
-                // Whoever has the key may have lost the secret.
+                // With an exported key the secret is not needed, and it may have been lost.
                 let secrets = match quorate_config::known_secrets(&node) {
                     Err(_) if key.is_some() => Vec::new(),
                     known => known.map_err(of_secret)?,
@@ -212,12 +215,12 @@ impl File {
 }
 
 impl Known {
-    /// The places that there are, each with its cluster and its system identifier.
+    /// Lists the clusters in the repositories, as pairs of name and system identifier.
     pub(super) async fn places(
         &self,
         cluster: Option<&str>,
     ) -> Result<Vec<(String, String)>, Failure> {
-        // After the loss of one site the other is enough.
+        // After the loss of one repository, another is enough.
         let (sites, away) = self.sites.answering().await.map_err(failed)?;
         for error in away {
             output::note(&error.to_string())?;
@@ -242,12 +245,12 @@ impl Known {
         Ok(places)
     }
 
-    /// The members of this node. There are none where its secret is lost.
+    /// Returns the members of this node, or none if its secret is lost.
     fn members(&self) -> impl Iterator<Item = keep::Member> {
         self.node.iter().flat_map(|node| daemon::members(node).unwrap_or_default())
     }
 
-    /// Opens one of them, without writing to it.
+    /// Opens the backups of one cluster, read-only.
     pub(super) async fn open(&self, cluster: &str, system: &str) -> Result<Place, Failure> {
         let (sites, _) = self.sites.answering().await.map_err(failed)?;
         let sites = sites.below(&format!("{cluster}/{system}"));
@@ -310,7 +313,7 @@ pub(super) async fn run(
     result
 }
 
-/// The member of this node that is meant.
+/// Selects the member of this node that the command applies to.
 fn member(known: &Known, cluster: Option<&str>) -> Result<keep::Member, Failure> {
     let Some(node) = &known.node else {
         return Err(Failure::Usage("this machine has no node, so no member either".to_owned()));
@@ -357,7 +360,7 @@ async fn now(
     })
 }
 
-/// Shows how far something is until it ends.
+/// Runs `work` and shows its progress until it completes.
 pub(super) async fn watched<T>(
     work: impl Future<Output = T>,
     format: Format,
@@ -376,7 +379,7 @@ pub(super) async fn watched<T>(
     }
 }
 
-/// How much of the files of a backup is done.
+/// Formats the progress of copying the files of a backup.
 pub(super) fn files(progress: &quorate_backup::base::Progress) -> String {
     let done = progress.done.load(Ordering::Relaxed);
     match progress.total.load(Ordering::Relaxed) {
@@ -385,7 +388,7 @@ pub(super) fn files(progress: &quorate_backup::base::Progress) -> String {
     }
 }
 
-/// Whether a path is the data directory of a member of this node.
+/// Returns the name of the local member whose data directory is `path`, if any.
 pub(super) fn is_of_member(known: &Known, path: &Path) -> Option<String> {
     let members = known.node.iter().flat_map(|node| &node.members);
     let same = |data: &Path| match (data.canonicalize(), path.canonicalize()) {

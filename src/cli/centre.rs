@@ -1,8 +1,10 @@
-//! `hactl cluster promote` and `demote`: which data centre leads a cluster.
+//! `hactl cluster promote` and `demote`: move the primary role of a cluster between data centers.
 //!
-//! Each data centre has a control plane of its own, and both use the same backup sites. The sites say whose the cluster is:
-//! only its owner writes there, and a promotion takes that over. A demotion ends the cluster here with its whole log at the
-//! sites, and gives it up; the token says how far that log goes. What has followed is then adopted like any other data.
+//! Each data center has its own control plane, and both use the same backup repositories. The
+//! repositories record which one owns the cluster: only the owner writes to them, and a promotion
+//! takes ownership. A demotion stops the cluster here, archives all its WAL and releases ownership;
+//! the token gives the end of that WAL. The standby cluster's data is then adopted like any other
+//! data.
 
 mod preflight;
 
@@ -44,11 +46,11 @@ use crate::operate::{refuse_on, requested_by};
 use crate::restore::reach;
 use crate::{Context, output};
 
-/// Two promotions at the same time see each other after this time.
+/// Delay after which two concurrent promotions can see each other.
 const SETTLE: Duration = Duration::from_secs(2);
-/// Longest wait until PostgreSQL has stopped here. It writes what it has in memory.
+/// Timeout for PostgreSQL to stop here, which includes flushing its buffers.
 const STOP: Duration = Duration::from_secs(1800);
-/// Longest wait for the agents and the control plane.
+/// Timeout for each step that waits for the agents or the control plane.
 const STEP: Duration = Duration::from_secs(120);
 const LOOK: Duration = Duration::from_millis(300);
 
@@ -57,10 +59,10 @@ const LOOK: Duration = Duration::from_millis(300);
 pub(super) struct PromoteArgs {
     /// The cluster. Default: --cluster, else that of this node's member
     name: Option<String>,
-    /// What `hactl cluster demote` has printed in the other data centre
+    /// The token that `hactl cluster demote` printed in the other data center
     #[arg(long, value_name = "TOKEN", value_parser = Token::read, conflicts_with = "accept_data_loss")]
     token: Option<Token>,
-    /// The other data centre is lost: go on with what it had sent
+    /// The other data center is lost: continue with the WAL that it had sent
     #[arg(long)]
     accept_data_loss: bool,
     /// The member of this node that becomes the primary, if there are several
@@ -95,7 +97,7 @@ pub(super) struct DemoteArgs {
     file: File,
 }
 
-/// Where the log of a demoted cluster ends: whoever has less must not go on from there.
+/// The end of the WAL of a demoted cluster. A standby cluster with less WAL must not be promoted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Token {
     timeline: Timeline,
@@ -103,7 +105,7 @@ struct Token {
 }
 
 impl Token {
-    /// Reads TIMELINE:POSITION.
+    /// Parses `TIMELINE:LSN`.
     fn read(text: &str) -> Result<Self, String> {
         let wrong = || "is no token: it looks like 7:0/3A0001C8".to_owned();
         let (timeline, end) = text.trim().split_once(':').ok_or_else(wrong)?;
@@ -111,7 +113,7 @@ impl Token {
         Ok(Self { timeline, end: end.parse().map_err(|_| wrong())? })
     }
 
-    /// Why the log that can be reached does not hold all of it, if so.
+    /// Returns what is missing if the archived WAL does not extend to this token.
     fn missing(self, reach: &Reach) -> Option<String> {
         let lineage = &reach.lineage;
         let at = lineage.0.iter().position(|epoch| epoch.epoch.timeline() == self.timeline);
@@ -133,7 +135,7 @@ impl std::fmt::Display for Token {
     }
 }
 
-/// A member of this node with its data, and what the sites have of its cluster.
+/// A member of this node with its data directory and its cluster's repository.
 struct Here<'a> {
     node: &'a Config,
     own: &'a Member,
@@ -158,7 +160,7 @@ impl<'a> Here<'a> {
             let text = format!("member {} does not follow another data centre", own.name);
             return Err(Failure::refused(text, mend));
         }
-        // The last file that a restore puts into place.
+        // `pg_control` is the last file that a restore puts in place.
         if !own.data_dir.join("global/pg_control").exists() {
             let text = format!("the data of member {} is not there yet", own.name);
             let mend =
@@ -176,7 +178,7 @@ impl<'a> Here<'a> {
         Ok(Self { node, own, cluster, user, binaries, control, place, owner })
     }
 
-    /// The control plane that leads; empty while none does.
+    /// Returns the control plane that owns the repository, or an empty string if none does.
     fn leader(&self) -> &str {
         self.owner.as_ref().map_or("", |owner| &owner.control_plane)
     }
@@ -193,7 +195,7 @@ impl<'a> Here<'a> {
         controldata::read(&self.binaries, &self.user, &self.own.data_dir).await.map_err(failed)
     }
 
-    /// A replay of all WAL up to the end of `timeline`.
+    /// Returns a job that replays all WAL up to the end of `timeline`.
     fn order<'b>(&'b self, timeline: Timeline, program: &'b Path) -> Order<'b> {
         Order {
             data: &self.own.data_dir,
@@ -229,12 +231,12 @@ impl<'a> Here<'a> {
     }
 }
 
-/// What was done, or would be.
+/// Output of a promotion or its dry run.
 #[derive(Debug, Serialize)]
 struct Promoted {
     cluster: String,
     member: String,
-    /// Everything that was committed until then is there.
+    /// All transactions committed up to this time are included.
     until_unix_ms: u64,
 }
 
@@ -263,7 +265,7 @@ pub(super) async fn promote(mut context: Context, args: &PromoteArgs) -> Result<
         may_lead(&here, args, &sent)?;
     }
     if is_astray(&here, &here.control, &sent) {
-        // Found out before the other data centre is deposed.
+        // Check that a usable backup exists before the other data center is deposed.
         newest_backup(&here.place, &sent).await?;
     }
     if sent.cut().is_some() {
@@ -313,11 +315,11 @@ pub(super) async fn promote(mut context: Context, args: &PromoteArgs) -> Result<
 
     let newest = reach(&here.place).await?.timeline().max(here.control().await?.newest_timeline());
     take(&known, &here, &ours, newest).await?;
-    // The other data centre went on until it was deposed.
+    // The other data center may have written more WAL until it was deposed.
     let (control, sent) = (here.control().await?, reach(&here.place).await?);
     let promoted = Promoted { until_unix_ms: sent.until.0, ..promoted };
     let until = output::time(sent.until.0);
-    // An earlier attempt may have come so far.
+    // An earlier attempt may have completed the recovery already.
     if control.state != ClusterState::ShutDown || control.timeline <= sent.timeline() {
         let first = Timeline(here.place.sites.first_timeline().await.map_err(failed)?);
         let aligned = align(&known, &here, &control, &sent, first);
@@ -328,7 +330,7 @@ pub(super) async fn promote(mut context: Context, args: &PromoteArgs) -> Result<
         let order = Order { cut: sent.cut(), ..here.order(newest, &program) };
         let (wal, next) = (here.own.data_dir.join("pg_wal"), Timeline(newest.0 + 1));
         match history::fill_below(&wal, newest, first.max(next), &here.user) {
-            // An earlier attempt has used the number: PostgreSQL takes the next one.
+            // An earlier attempt has used this timeline ID, so PostgreSQL takes the next one.
             Ok(_) | Err(history::Error::Taken { .. }) => {}
             Err(error) => return Err(failed(error)),
         }
@@ -348,7 +350,8 @@ pub(super) async fn promote(mut context: Context, args: &PromoteArgs) -> Result<
     })
 }
 
-/// Proves that the promotion can finish, while the repositories still belong to their previous owner.
+/// Verifies that the promotion can complete, while the repositories still belong to their previous
+/// owner.
 async fn prove(
     context: &mut Context,
     known: &Known,
@@ -384,8 +387,8 @@ async fn prove(
     }
 }
 
-/// Whether the log at the sites does not go on from this data: that has what the other data centre gave up, or ends before
-/// a hole.
+/// Checks whether the archived WAL does not continue from this data, either because the data has
+/// WAL that the other data center discarded or because it ends before a gap.
 fn is_astray(here: &Here<'_>, control: &ControlData, reach: &Reach) -> bool {
     let (timeline, end) = (control.newest_timeline(), control.replayed());
     let is_ancestor = || is_of(&reach.lineage, &here.own.data_dir, &here.binaries, control);
@@ -396,8 +399,9 @@ fn is_astray(here: &Here<'_>, control: &ControlData, reach: &Reach) -> bool {
     }
 }
 
-/// Brings data and sites to one log, and returns its timeline. The sites get what only the member has. Timelines from
-/// `first` on are this data centre's.
+/// Brings the data directory and the repositories to the same WAL history, and returns its
+/// timeline. WAL that only the member has is uploaded. Timelines from `first` on belong to this
+/// data center.
 async fn align(
     known: &Known,
     here: &Here<'_>,
@@ -406,13 +410,13 @@ async fn align(
     first: Timeline,
 ) -> Result<Timeline, Failure> {
     let (timeline, end, newest) = (control.newest_timeline(), control.replayed(), reach.timeline());
-    // An earlier attempt has replayed everything, and begun this timeline.
+    // An earlier attempt has replayed everything and started this timeline.
     if timeline > newest && timeline >= first {
         return Ok(timeline);
     }
-    // Any other later timeline came from a site that is lost.
+    // Any other later timeline came from a repository that is lost.
     if (timeline == newest && end > reach.to) || (timeline > newest && control.state.is_standby()) {
-        // It would go with the checkpoint of the promotion.
+        // The promotion's checkpoint would remove this WAL.
         ship(here, &here.node.control_plane, timeline, end).await?;
         return Ok(timeline);
     }
@@ -444,7 +448,8 @@ async fn restore_newest(
     refill(&own.data_dir, &user, known.backup.threads, place, &backup).await.map_err(failed)
 }
 
-/// Finishes a restore that an earlier attempt has left. Once the sites are ours nobody else does.
+/// Finishes a restore that an earlier attempt left incomplete. Once this control plane owns the
+/// repositories, nothing else would.
 async fn finish_restore(known: &Known, own: &Member) -> Result<(), Failure> {
     let ours = known.node.as_ref().map(|node| &node.control_plane);
     for (cluster, system) in known.places(Some(own.cluster.as_str())).await? {
@@ -458,7 +463,7 @@ async fn finish_restore(known: &Known, own: &Member) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Refuses where another data centre leads, or something of its log is missing.
+/// Refuses the promotion if another data center owns the cluster or some of its WAL is missing.
 fn may_lead(here: &Here<'_>, args: &PromoteArgs, reach: &Reach) -> Result<(), Failure> {
     let (cluster, leader) = (&here.cluster, here.leader());
     if args.accept_data_loss {
@@ -481,7 +486,8 @@ fn may_lead(here: &Here<'_>, args: &PromoteArgs, reach: &Reach) -> Result<(), Fa
     }
 }
 
-/// Makes this control plane the owner: from then on the other one cannot write to the sites, and nothing follows here.
+/// Makes this control plane the owner of the repositories. From then on the other one cannot write
+/// to them, and local members stop following.
 async fn take(known: &Known, here: &Here<'_>, ours: &str, newest: Timeline) -> Result<(), Failure> {
     if here.leader() != ours {
         here.place.sites.take_over(here.owner(ours), newest.0).await.map_err(failed)?;
@@ -494,7 +500,7 @@ async fn take(known: &Known, here: &Here<'_>, ours: &str, newest: Timeline) -> R
         return Err(Failure::refused(text, "promote it in one of them only"));
     }
     if let Some(key) = &known.key {
-        // From now on the secret of this control plane opens the backups as well.
+        // From now on, the secret of this control plane also decrypts the backups.
         let sites = here.place.sites.claim(here.owner(ours)).await.map_err(failed)?;
         let secrets: Vec<_> = known.secrets.iter().map(String::as_bytes).collect();
         Keys::typed(&sites, key, &secrets).await.map_err(failed)?;
@@ -502,7 +508,7 @@ async fn take(known: &Known, here: &Here<'_>, ours: &str, newest: Timeline) -> R
     Ok(())
 }
 
-/// Has the control plane take the data over, and waits for the primary.
+/// Has the control plane adopt the data, and waits for the primary.
 async fn adopt(context: &mut Context, cluster: &str, member: &str) -> Result<(), Failure> {
     let request = v1::AdoptClusterRequest {
         cluster: cluster.to_owned(),
@@ -537,11 +543,12 @@ async fn adopt(context: &mut Context, cluster: &str, member: &str) -> Result<(),
     ))
 }
 
-/// What was done.
+/// Output of a demotion.
 #[derive(Debug, Serialize)]
 struct Demoted {
     cluster: String,
-    /// What `hactl cluster promote` wants; `None` where another data centre leads already.
+    /// The token for `hactl cluster promote`, or `None` if another data center already owns the
+    /// cluster.
     token: Option<String>,
 }
 
@@ -553,8 +560,9 @@ pub(super) async fn demote(mut context: Context, args: &DemoteArgs) -> Result<()
     let name = args.name.as_deref().or(context.cluster.as_deref());
     let here = Here::of(&known, name, args.member.as_deref()).await?;
     let (cluster, ours) = (here.cluster.clone(), here.node.control_plane.as_str());
-    // Somebody else may lead since this data centre was taken for lost. Then the cluster has ended here by itself, or is
-    // about to; and an earlier attempt may have come so far.
+    // Another data center may have been promoted because this one was presumed lost. The cluster
+    // here has then been removed automatically, or is about to be. An earlier attempt may also have
+    // removed it.
     let deposed = !here.leader().is_empty() && here.leader() != ours;
     let runs = is_there(&mut context, &cluster).await?;
     let request = v1::RemoveClusterRequest {
@@ -626,7 +634,8 @@ async fn store_configuration(context: &mut Context, here: &Here<'_>) -> Result<(
     written.await.map(drop).map_err(failed)
 }
 
-/// Whether the control plane has the cluster, other than waiting for its members.
+/// Checks whether the control plane has the cluster. Refuses if it is a standby cluster, which
+/// awaits its members.
 async fn is_there(context: &mut Context, cluster: &str) -> Result<bool, Failure> {
     let status = context.client.status("").await?;
     let mut found = status.clusters.iter().filter(|c| c.name == cluster);
@@ -639,7 +648,8 @@ async fn is_there(context: &mut Context, cluster: &str) -> Result<bool, Failure>
     }
 }
 
-/// The end of the log is on the disk of the primary alone.
+/// Refuses unless the local member is the primary, because only the primary's disk has the end of
+/// the WAL.
 async fn on_primary(context: &mut Context, here: &Here<'_>) -> Result<(), Failure> {
     let status = context.client.status(&here.cluster).await?;
     let primary = status.clusters.first().map(|c| c.primary.clone()).unwrap_or_default();
@@ -655,7 +665,7 @@ async fn on_primary(context: &mut Context, here: &Here<'_>) -> Result<(), Failur
     }
 }
 
-/// Sends what the sites lack of the member's log, as their owner.
+/// Uploads the member's WAL that the repositories lack, as their owner.
 async fn ship(here: &Here<'_>, ours: &str, timeline: Timeline, end: Lsn) -> Result<Sites, Failure> {
     let wal = here.own.data_dir.join("pg_wal");
     let source = Source { wal, user: here.user.clone(), segment_bytes: here.control.segment_bytes };
@@ -668,7 +678,7 @@ async fn ship(here: &Here<'_>, ours: &str, timeline: Timeline, end: Lsn) -> Resu
     Ok(sites)
 }
 
-/// Sends the rest of the log to the sites, and gives the cluster up there.
+/// Uploads the remaining WAL and releases ownership of the repositories.
 async fn give_up(here: &Here<'_>, ours: &str) -> Result<Token, Failure> {
     let control = here.control().await?;
     if control.state != ClusterState::ShutDown {

@@ -1,4 +1,5 @@
-//! `hactl clients`: who is connected by proxies, who waits, and whose session cannot go on at another primary.
+//! `hactl clients`: clients connected through proxies, which are waiting, and which sessions cannot
+//! migrate to another primary.
 
 use quorate_pb::v1;
 
@@ -6,10 +7,10 @@ use crate::failure::Failure;
 use crate::table::{Column, Screen, Text, render};
 use crate::{Context, output};
 
-/// So many sessions are named where a switchover is asked for.
+/// Maximum number of sessions listed in the confirmation of a switchover.
 const NAMED_MAX: usize = 5;
 
-/// What has been under way for so long is shown.
+/// Minimum time, in milliseconds, that a session's work must have been open to be shown.
 const OPEN_MS: u64 = 1000;
 
 const PROXIES: [Column; 8] = [
@@ -55,7 +56,7 @@ fn shown(clients: &v1::Clients, screen: Screen) -> String {
     let mut sessions: Vec<_> = led()
         .flat_map(|(proxy, cluster)| cluster.sessions.iter().map(move |s| (proxy, s)))
         .collect();
-    // What is over in a moment is no news.
+    // Short-lived work is not worth showing.
     sessions.retain(|(_, s)| !s.bound.is_empty() || s.open_ms >= OPEN_MS);
     sessions.sort_by_key(|(_, s)| (s.bound.is_empty(), std::cmp::Reverse(s.open_ms)));
     if !sessions.is_empty() {
@@ -117,7 +118,7 @@ fn called(user: &str, application: &str, address: &str) -> String {
     format!("user {user}{application}{at}{address}")
 }
 
-/// Whom a switchover would disturb, as lines; none where that is nobody.
+/// Returns lines that describe the sessions a switchover would interrupt. Empty if there are none.
 pub(super) fn disturbed(clients: &v1::Clients) -> Vec<String> {
     let led = || clients.proxies.iter().flat_map(|proxy| &proxy.clusters);
     let count: u32 = led().map(|cluster| cluster.bound).sum();

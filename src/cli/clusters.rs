@@ -1,4 +1,4 @@
-//! `hactl cluster`: which clusters there are.
+//! `hactl cluster`: lists, creates, adopts and removes clusters.
 
 use std::path::PathBuf;
 
@@ -17,24 +17,26 @@ use crate::{Context, config_file, output};
 pub(super) enum ClusterCommand {
     /// List the clusters, and those that were removed
     List,
-    /// Create a cluster before its members come
+    /// Create a cluster before its members register
     Create(CreateArgs),
-    /// Take over an existing PostgreSQL with its data and settings. Stop it first
+    /// Adopt an existing PostgreSQL with its data and settings. Stop it first
     Adopt(AdoptArgs),
-    /// Forget a cluster. Its PostgreSQL is stopped, and all data is kept
+    /// Remove a cluster from the control plane. Its PostgreSQL is stopped, and all data is kept
     Remove(RemoveArgs),
-    /// Lead a cluster here that was led in another data centre. On the node of the member that gets it
+    /// Promote this standby cluster to replace the cluster in another data center. Run it on the
+    /// node of the member that becomes the primary
     Promote(PromoteArgs),
-    /// End a cluster here, so that another data centre can lead it, and follow that. On the node of its primary
+    /// Demote this cluster to a standby cluster, so that another data center can be promoted. Run
+    /// it on the node of its primary
     Demote(DemoteArgs),
 }
 
 /// Arguments of `hactl cluster create`.
 #[derive(Debug, Args)]
 pub(super) struct CreateArgs {
-    /// Its name
+    /// Name of the cluster
     name: String,
-    /// The keys of one [[cluster]] as TOML, without `name`; and [timing], if you want other times
+    /// The options of one [[cluster]] as TOML, without `name`; and optionally [timing]
     #[arg(short, long, value_name = "SPEC.toml")]
     file: PathBuf,
 }
@@ -44,7 +46,7 @@ pub(super) struct CreateArgs {
 pub(super) struct AdoptArgs {
     /// The cluster. Default: --cluster, else the only one
     name: Option<String>,
-    /// The member whose data is the primary's, if that cannot be proven
+    /// The member that has the primary's data, if that cannot be determined
     #[arg(long, value_name = "MEMBER")]
     primary: Option<String>,
     /// Only check, and change nothing
@@ -57,9 +59,9 @@ pub(super) struct AdoptArgs {
 /// Arguments of `hactl cluster remove`.
 #[derive(Debug, Args)]
 pub(super) struct RemoveArgs {
-    /// Its name
+    /// Name of the cluster
     name: String,
-    /// Remove it even if members run or do not answer. They are stopped
+    /// Remove it even if members are running or unreachable. They are stopped
     #[arg(long)]
     force: bool,
     /// Only check, and change nothing
@@ -120,7 +122,8 @@ fn rows(answer: &v1::ListClustersResponse) -> Vec<Vec<Text>> {
 
 async fn create(mut context: Context, args: &CreateArgs) -> Result<(), Failure> {
     let specification = config_file::read(&args.file)?;
-    // To the API an empty document means "as before the removal", which a failed export must not ask for.
+    // To the API an empty document means "the configuration before the removal". A failed export
+    // must not request that by accident.
     config_file::parse(&specification)?;
     let request = v1::CreateClusterRequest {
         cluster: args.name.clone(),
@@ -166,7 +169,7 @@ async fn adopt(mut context: Context, args: &AdoptArgs) -> Result<(), Failure> {
         output::note(&adoption_text(&checked))?;
     }
     args.consent.ask(&format!("Adopt the data of {} as cluster {cluster}?", checked.member))?;
-    // What was shown is what is done.
+    // Adopt the member that was shown to the operator.
     let primary = checked.member.clone();
     let named = args.primary.is_some();
     let request = v1::AdoptClusterRequest {

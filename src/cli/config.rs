@@ -1,7 +1,7 @@
-//! `hactl config`: the specification of a cluster, shown and changed.
+//! `hactl config`: shows and changes the cluster configuration.
 //!
-//! Owns the way from a document of the operator to a change: read, compared, confirmed, sent for the
-//! revision that was read.
+//! A change is parsed, compared with the current revision, confirmed, and then submitted on the
+//! condition that this revision is still current.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -30,28 +30,28 @@ pub(super) struct ConfigArgs {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Show the specification, and what waits for a restart
+    /// Show the cluster configuration, and the changes that are pending a restart
     Show(ShowArgs),
-    /// Change it in an editor: $VISUAL, $EDITOR or vi
+    /// Edit the cluster configuration in $VISUAL, $EDITOR or vi
     Edit(ChangeArgs),
-    /// Set keys, such as write_quorum=2, or parameters of PostgreSQL, such as work_mem=64MB
+    /// Set options, such as write_quorum=2, or PostgreSQL parameters, such as work_mem=64MB
     Set(SetArgs),
-    /// Replace the whole specification by a file
+    /// Replace the whole cluster configuration with a file
     Apply(ApplyArgs),
-    /// Show its latest revisions
+    /// Show the latest revisions
     History,
-    /// Go back to an earlier revision
+    /// Roll back to an earlier revision
     Rollback(RollbackArgs),
 }
 
 #[derive(Debug, Args)]
 struct ShowArgs {
-    /// Which revision. Default: the one in force
+    /// The revision to show. Default: the current one
     #[arg(long, value_name = "N")]
     revision: Option<u64>,
 }
 
-/// What every change takes.
+/// Options of every command that changes the configuration.
 #[derive(Debug, Args)]
 struct ChangeArgs {
     /// Only check, and show what would change
@@ -59,10 +59,10 @@ struct ChangeArgs {
     dry_run: bool,
     #[command(flatten)]
     consent: Consent,
-    /// Skip the check of parameters. PostgreSQL can still refuse them
+    /// Skip the validation of parameters. PostgreSQL can still reject them
     #[arg(long)]
     no_validate: bool,
-    /// Return as soon as the change is agreed on, before the members have taken it
+    /// Return as soon as the change is committed, before the members have applied it
     #[arg(long)]
     no_wait: bool,
     /// Allow removing the last hba rule. Password logins are then accepted from every address
@@ -72,10 +72,10 @@ struct ChangeArgs {
 
 #[derive(Debug, Args)]
 struct SetArgs {
-    /// What to set. A list is written as in TOML: 'hba=["host all all all scram-sha-256"]'
+    /// The values to set. A list is written as in TOML: 'hba=["host all all all scram-sha-256"]'
     #[arg(value_name = "KEY=VALUE")]
     set: Vec<String>,
-    /// A key to remove, so that its default holds. May be given more than once
+    /// An option or parameter to reset to its default. May be given more than once
     #[arg(long, value_name = "KEY")]
     unset: Vec<String>,
     #[command(flatten)]
@@ -93,7 +93,7 @@ struct ApplyArgs {
 
 #[derive(Debug, Args)]
 struct RollbackArgs {
-    /// Its number, from `hactl config history`
+    /// The revision number, from `hactl config history`
     revision: u64,
     #[command(flatten)]
     change: ChangeArgs,
@@ -170,7 +170,7 @@ async fn show(mut context: Context, args: &ShowArgs) -> Result<(), Failure> {
     output::line(text + with_end_marker(&document::text(&answer)?).trim_end())
 }
 
-/// What keeps members from having all of it.
+/// Returns one line for each reason why a member has not fully applied the configuration.
 fn member_lines(answer: &v1::GetSpecResponse) -> Vec<String> {
     let mut lines = Vec::new();
     for m in &answer.members {
@@ -185,7 +185,7 @@ fn member_lines(answer: &v1::GetSpecResponse) -> Vec<String> {
             lines.push(format!("{}: has revision {} so far", m.member, m.revision));
         }
         for p in &m.pending_restart {
-            // Where something else has to be done first, a restart is not what it waits for.
+            // If another step must come first, the parameter is not yet waiting for a restart.
             let (waits, first) = match p.first.is_empty() {
                 true => ("waits for a restart: ", String::new()),
                 false => ("", format!("; {}", p.first)),
@@ -243,7 +243,7 @@ fn change_text(c: &v1::SpecChange) -> String {
     }
 }
 
-/// Checks a document, shows what it changes, asks, and has it changed.
+/// Validates a document, shows the diff, asks for confirmation, and submits the change.
 async fn change(
     mut context: Context,
     known: v1::GetSpecResponse,
@@ -293,7 +293,7 @@ async fn change(
     })
 }
 
-/// The changes as lines with - and +.
+/// Formats the changes as lines with `-` and `+`.
 fn diff(changes: &[v1::SpecChange]) -> String {
     let mut out = String::new();
     for c in changes {
@@ -308,7 +308,7 @@ fn diff(changes: &[v1::SpecChange]) -> String {
     out.trim_end().to_owned()
 }
 
-/// What an editor makes of a text.
+/// Opens `text` in the user's editor and returns the result.
 fn edit(text: &str) -> Result<String, Failure> {
     let editor = ["VISUAL", "EDITOR"].iter().find_map(std::env::var_os).filter(|e| !e.is_empty());
     let editor = editor.unwrap_or_else(|| "vi".into());
@@ -316,12 +316,12 @@ fn edit(text: &str) -> Result<String, Failure> {
     let path = dir.join(format!("hactl-{}-{}.toml", std::process::id(), unique()));
     let mut file = {
         use std::os::unix::fs::OpenOptionsExt;
-        // Rules of access can hold a password.
+        // Use mode 0600, because hba rules can contain a password.
         std::fs::File::options().write(true).create_new(true).mode(0o600).open(&path)?
     };
     file.write_all(text.as_bytes())?;
     drop(file);
-    // The variable may hold arguments, so the shell splits it, as others do.
+    // The variable may contain arguments, so let the shell split it, as other tools do.
     let mut command = std::process::Command::new("/bin/sh");
     command.arg("-c").arg("$HACTL_EDITOR \"$1\"").arg("sh").arg(&path);
     let ended = command.env("HACTL_EDITOR", &editor).status();

@@ -1,4 +1,4 @@
-//! The document of a specification, as an operator shows and changes it: TOML.
+//! Converts the cluster configuration to and from the TOML document that operators read and edit.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -11,24 +11,24 @@ use toml::{Table, Value};
 
 use crate::failure::Failure;
 
-/// So many letters may be wrong in a key that is recognised.
+/// Maximum edit distance at which a misspelled key gets a suggestion.
 const WRONG_MAX: usize = 2;
 
-/// The document of an answer, as a table.
+/// Converts the configuration in a response to a TOML table.
 pub(super) fn of(answer: &v1::GetSpecResponse) -> Result<Table, Failure> {
     let unusable = || Failure::refused("the answer holds no specification", "upgrade hactl");
     let spec = answer.spec.clone().ok_or_else(unusable)?;
-    // What never changes is not part of a document.
+    // Immutable settings are not part of the document.
     let spec = convert::spec_from(spec, &ClusterSpec::of(Vec::new())).map_err(|_| unusable())?;
     Ok(quorate_config::document(&spec))
 }
 
-/// The same as text.
+/// Converts the configuration in a response to TOML text.
 pub(super) fn text(answer: &v1::GetSpecResponse) -> Result<String, Failure> {
     toml::to_string_pretty(&of(answer)?).map_err(|e| io::Error::other(e).into())
 }
 
-/// Reads a document; every problem is told with its key, its value and what to do.
+/// Parses a document. Every problem is reported with its key, its value and a hint.
 pub(super) fn read(
     table: Table,
     cluster: &str,
@@ -45,8 +45,8 @@ pub(super) fn read(
     Ok(convert::spec(&spec))
 }
 
-/// The key with its table: `parameters.work_mem` for `work_mem`, which is what everybody types first,
-/// and has no other place.
+/// Qualifies a key with its table. A bare `work_mem`, which users type first, can only mean
+/// `parameters.work_mem`.
 fn full(key: &str) -> Result<String, Failure> {
     let key = key.trim();
     let is_known = |key: &str| quorate_config::specification_keys().any(|known| known == key);
@@ -58,23 +58,23 @@ fn full(key: &str) -> Result<String, Failure> {
         return Ok(key.to_owned());
     }
     match like(key, quorate_config::specification_keys()) {
-        // PostgreSQL knows which settings it has, and says so.
+        // Treat it as a parameter. PostgreSQL validates those and reports unknown ones.
         near if near.is_empty() => Ok(format!("parameters.{key}")),
         near => Err(Failure::Usage(format!("{key} is not a known key; did you mean {near}?"))),
     }
 }
 
-/// Those names that `name` may be meant for; empty where there is none.
+/// Returns the known names that are similar to `name`, joined by "or". Empty if there are none.
 fn like<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> String {
     let near = known.filter(|k| name.len() > 2 * WRONG_MAX && distance(name, k) <= WRONG_MAX);
     near.collect::<Vec<_>>().join(" or ")
 }
 
-/// The table that holds `key`, and the last part of the key.
+/// Returns the table that holds `key`, and the last part of the key.
 fn place<'a, 'k>(table: &'a mut Table, key: &'k str) -> Result<(&'a mut Table, &'k str), Failure> {
     match key.split_once('.') {
         None => Ok((table, key)),
-        // A parameter of an extension has a dot of its own.
+        // The name of an extension's parameter contains a dot itself.
         Some(("parameters", name)) if !name.is_empty() => {
             let inner = table
                 .entry("parameters")
@@ -100,7 +100,7 @@ pub(super) fn set(table: &mut Table, assignment: &str) -> Result<(), Failure> {
     };
     let key = full(key)?;
     let (inner, name) = place(table, &key)?;
-    // A number, a list or a table is written as in TOML; everything else is text.
+    // Numbers, lists and tables are parsed as TOML. Everything else is a string.
     let parsed = format!("value = {value}").parse::<Table>();
     let parsed = parsed.ok().and_then(|mut t| t.remove("value"));
     let value = parsed.unwrap_or_else(|| Value::String(value.to_owned()));

@@ -1,7 +1,7 @@
-//! Waiting until the members have taken a revision of the specification, or refused it.
+//! Waits until the members have applied or rejected a revision of the cluster configuration.
 //!
-//! A change is agreed on at once, and PostgreSQL judges it a moment later: what it refuses is rolled
-//! back. Whoever was told that the change is made would never hear of that.
+//! A change is committed at once, but PostgreSQL validates it a moment later, and a rejected change
+//! is rolled back. Without waiting, the operator would see success and never learn of the rollback.
 
 use std::time::Duration;
 
@@ -13,25 +13,25 @@ use crate::failure::Failure;
 use crate::progress::Progress;
 use crate::{Context, output};
 
-/// How often the members are looked at.
+/// Interval between status requests.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// How long a refusal is looked at, so that it is known whether the revision is rolled back.
+/// How long to keep polling after a rejection, to learn whether the revision is rolled back.
 const ROLL_BACK_MAX: Duration = Duration::from_secs(2);
 
-/// What has become of a revision.
+/// State of the rollout of a revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Verdict {
-    /// These have not said yet.
+    /// These members have not reported the revision yet.
     Waits(Vec<String>),
-    /// All that run have it; these do not run, or do not report.
+    /// All running members have applied it. The listed members are not running or not reporting.
     Taken(Vec<String>),
-    /// This member refuses it: which, and why.
+    /// A member rejected it. Holds the member's name and the reason.
     Refused(String, String),
-    /// Another revision is in force.
+    /// A later revision is current.
     Replaced,
 }
 
-/// Returns once all members that run have the revision.
+/// Waits until all running members have applied the revision.
 pub(super) async fn taken(
     context: &mut Context,
     cluster: &str,
@@ -44,7 +44,7 @@ pub(super) async fn taken(
     while Instant::now() < end {
         let verdict = match context.client.status(cluster).await {
             Ok(status) => status.clusters.first().map(|c| judge(c, revision)),
-            // The leader of the moment may be gone: the next one knows.
+            // The leader may be changing, so ask again.
             Err(quorate_client::Error::NoLeader(_) | quorate_client::Error::Unreachable(_)) => None,
             Err(error) => return Err(error.into()),
         };
@@ -107,7 +107,7 @@ fn judge(cluster: &v1::Cluster, revision: u64) -> Verdict {
     }
 }
 
-/// Whether the revision was rolled back, or somebody made another.
+/// Reports whether the revision was rolled back or superseded by another change.
 async fn replaced(context: &mut Context, cluster: &str, revision: u64) -> Result<(), Failure> {
     let request = v1::SpecHistoryRequest { cluster: cluster.to_owned() };
     let history = context.client.read(|mut c| {

@@ -1,13 +1,13 @@
-//! Asking before what is dangerous.
+//! Confirmation prompts for dangerous commands.
 //!
-//! A verb that interrupts, ends or removes something uses it in three steps:
-//! 1. its arguments hold `#[command(flatten)] consent: Consent`, which brings `--yes`;
-//! 2. it calls [`Consent::possible`] first, before the control plane is asked anything: where
-//!    nobody can answer and `--yes` is not given, it ends there, with exit code 2 and a hint;
-//! 3. once it knows what would happen, it calls [`Consent::ask`], or where data would be lost
-//!    [`Consent::ask_for_name`], with a question that says what the operator risks.
+//! A command that interrupts, terminates or removes something uses this module in three steps:
+//! 1. Its arguments include `#[command(flatten)] consent: Consent`, which adds `--yes`.
+//! 2. It calls [`Consent::possible`] before any request to the control plane. Without a terminal
+//!    and without `--yes`, the command exits there with code 2 and a hint.
+//! 3. Once it knows what would happen, it calls [`Consent::ask`], or [`Consent::ask_for_name`] if
+//!    data would be lost, with a question that states the risk.
 //!
-//! Questions go to standard error, so that standard output holds the result alone.
+//! Prompts go to standard error, so that standard output holds only the result.
 
 use std::io::{self, BufRead, IsTerminal, Write};
 
@@ -15,17 +15,17 @@ use clap::Args;
 
 use crate::failure::Failure;
 
-/// The part of a command line that answers questions beforehand.
+/// The `--yes` option, which skips confirmation prompts.
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(super) struct Consent {
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(short, long)]
     pub(super) yes: bool,
 }
 
 impl Consent {
-    /// Refuses where a question would have to be asked and nobody can answer it. A dry run asks
-    /// nothing: it does not call this.
+    /// Fails if a prompt would be needed and there is no terminal. A dry run does not prompt, so it
+    /// does not call this.
     pub(super) fn possible(&self) -> Result<(), Failure> {
         if self.yes || (io::stdin().is_terminal() && io::stderr().is_terminal()) {
             return Ok(());
@@ -33,7 +33,7 @@ impl Consent {
         Err(Failure::NobodyToAsk)
     }
 
-    /// Asks whether to go on; everything but `y` and `yes` is a no.
+    /// Asks whether to continue. Any answer except `y` and `yes` means no.
     pub(super) fn ask(&self, question: &str) -> Result<(), Failure> {
         if self.yes {
             return Ok(());
@@ -43,7 +43,7 @@ impl Consent {
         agreed(matches!(answer.to_ascii_lowercase().as_str(), "y" | "yes"))
     }
 
-    /// Asks for the name of what would be lost, which nobody types by mistake.
+    /// Asks the operator to type the name of what would be lost, which cannot happen by accident.
     pub(super) fn ask_for_name(&self, question: &str, name: &str) -> Result<(), Failure> {
         if self.yes {
             return Ok(());
@@ -58,18 +58,18 @@ fn agreed(yes: bool) -> Result<(), Failure> {
     if yes { Ok(()) } else { Err(Failure::refused("not done", "")) }
 }
 
-/// Asks for a text on the terminal; an empty one where nothing was typed.
+/// Prompts for a line on the terminal. Returns an empty string if nothing was typed.
 pub(super) fn read_line(question: &str) -> io::Result<String> {
     read(question, io::stdin().lock(), io::stderr())
 }
 
-/// Asks, and returns the answer without blanks around it; the end of the input is no answer.
+/// Prints the prompt and returns the trimmed answer. End of input gives an empty answer.
 fn read(prompt: &str, mut input: impl BufRead, mut output: impl Write) -> io::Result<String> {
     write!(output, "{prompt}")?;
     output.flush()?;
     let mut answer = String::new();
     if input.read_line(&mut answer)? == 0 {
-        // The cursor is still behind the question.
+        // The cursor is still on the prompt's line.
         writeln!(output)?;
     }
     Ok(answer.trim().to_owned())

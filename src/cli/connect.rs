@@ -1,4 +1,4 @@
-//! `hactl dsn` and `hactl psql`: connection strings that find the primary by themselves.
+//! `hactl dsn` and `hactl psql`: multi-host connection strings that find the primary automatically.
 
 use std::fs::File;
 use std::os::unix::process::CommandExt;
@@ -13,21 +13,21 @@ use crate::failure::Failure;
 use crate::ps::CONFIG;
 use crate::{Context, output};
 
-/// Seconds that libpq waits for one host before it tries the next: its own default is for ever.
+/// Seconds that libpq waits for one host before it tries the next. By default it waits forever.
 const CONNECT_TIMEOUT_S: u32 = 3;
 
-/// What finds out within about ten seconds that the host of a connection is gone, for libpq 12 and
-/// later: by default that takes a quarter of an hour, and two hours where the connection is idle.
+/// TCP settings that detect a dead host within about ten seconds, for libpq 12 and later. By
+/// default that takes 15 minutes, or two hours on an idle connection.
 const KEEPALIVES: &str =
     "&keepalives_idle=5&keepalives_interval=2&keepalives_count=3&tcp_user_timeout=10000";
 
-/// The user that the password file of a member is for.
+/// The user in a member's password file.
 const SUPERUSER: &str = "postgres";
 
-/// What a connection is for.
+/// Options of a connection string.
 #[derive(Debug, Clone, Args)]
 pub(super) struct DsnArgs {
-    /// Prefer a standby; use the primary if none answers
+    /// Prefer a standby; use the primary if none responds
     #[arg(long)]
     read_only: bool,
     /// Database user. Default: libpq's; with `psql` on a node, without a password of your own, postgres
@@ -36,11 +36,11 @@ pub(super) struct DsnArgs {
     /// Database
     #[arg(short, long, default_value = "postgres")]
     dbname: String,
-    /// Leave out the keepalive parameters, for drivers that do not know them
+    /// Omit the keepalive parameters, for drivers that do not support them
     #[arg(long)]
     no_keepalives: bool,
-    /// Connect only to servers that the control plane vouches for: writes its certificate to FILE, for
-    /// clients to read
+    /// Verify servers against the control plane's CA: writes its certificate to FILE, for clients
+    /// to read
     #[arg(long, value_name = "FILE")]
     root_cert: Option<PathBuf>,
 }
@@ -86,8 +86,8 @@ pub(super) async fn psql(mut context: Context, args: &PsqlArgs) -> Result<(), Fa
         connection.hosts.insert(0, own.socket);
     }
     let dsn = uri(&connection.hosts, &wanted);
-    // Replaces this process, so that signals and the terminal are psql's; returns only to say why
-    // it could not.
+    // Replace this process, so that psql gets the signals and the terminal. `exec` returns only on
+    // failure.
     let error = command.arg(&dsn).args(&args.args).exec();
     Err(Failure::refused(
         format!("psql cannot be run: {error}"),
@@ -95,22 +95,22 @@ pub(super) async fn psql(mut context: Context, args: &PsqlArgs) -> Result<(), Fa
     ))
 }
 
-/// Whether the user has given psql a password, in one of the ways that it knows.
+/// Checks whether the user has configured a password in one of the ways that psql supports.
 fn has_password() -> bool {
     let file = std::env::var_os("HOME").map(|home| Path::new(&home).join(".pgpass"));
     ["PGPASSWORD", "PGPASSFILE", "PGSERVICE"].iter().any(|name| std::env::var_os(name).is_some())
         || file.is_some_and(|file| file.exists())
 }
 
-/// How the superuser gets in on a node.
+/// Password file and socket with which the superuser logs in on a node.
 struct Own {
     passfile: PathBuf,
-    /// The directory of the socket, where no rule of the operator keeps the superuser out.
+    /// The socket directory, where the operator's hba rules cannot lock the superuser out.
     socket: v1::Host,
 }
 
-/// The member of this node, where whoever asks may read its superuser's password: the user of hanode
-/// needs no other.
+/// Returns the login for this node's member if the caller can read its superuser password file. So
+/// hanode's OS user needs no other password.
 fn own_member(config: &Path, cluster: &str) -> Option<Own> {
     let config = Config::load(config).ok()?;
     let own = config.members.iter().filter(|member| member.cluster.as_str() == cluster);
@@ -125,7 +125,7 @@ fn own_member(config: &Path, cluster: &str) -> Option<Own> {
     found.find(|own| File::open(&own.passfile).is_ok())
 }
 
-/// Where the members are. Writes the certificate that clients are to know them by, where one is wanted.
+/// Fetches the members' addresses. Also writes the CA certificate if `--root-cert` was given.
 async fn connection(
     context: &mut Context,
     args: &DsnArgs,
@@ -148,8 +148,8 @@ async fn connection(
     Ok(answer)
 }
 
-/// A connection URI with several hosts (PostgreSQL manual, section 34.1.1.2). It holds no password:
-/// libpq takes that from PGPASSWORD or ~/.pgpass.
+/// Builds a multi-host connection URI (PostgreSQL manual, section 34.1.1.2). It contains no
+/// password: libpq takes that from PGPASSWORD or ~/.pgpass.
 fn uri(hosts: &[v1::Host], args: &DsnArgs) -> String {
     let hosts: Vec<String> = hosts
         .iter()
@@ -174,7 +174,7 @@ fn uri(hosts: &[v1::Host], args: &DsnArgs) -> String {
     )
 }
 
-/// Percent-encoding of everything that may have a meaning in a URI (RFC 3986, section 2.3).
+/// Percent-encodes all but the unreserved characters of a URI (RFC 3986, section 2.3).
 fn escape(text: &str) -> String {
     let plain = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_' | b'~');
     let mut out = String::new();

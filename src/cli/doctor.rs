@@ -1,4 +1,4 @@
-//! `hactl doctor`: what is wrong, and what to do about it.
+//! `hactl doctor`: health checks with suggested fixes.
 
 use std::fmt::Write as _;
 
@@ -28,7 +28,7 @@ pub(super) async fn run(mut context: Context, args: &DoctorArgs) -> Result<(), F
         .await?;
     let answer = match answer {
         Led::Answer(answer) => answer,
-        // Only a leader knows how members are doing: that there is none is the finding.
+        // Only a leader knows the state of the members, so the missing leader is the only finding.
         Led::Leaderless(outlook) => v1::DiagnoseResponse {
             findings: vec![outlook.diagnosis()],
             checks: vec!["control-plane.leader".to_owned()],
@@ -51,7 +51,7 @@ fn count(answer: &v1::DiagnoseResponse, severity: v1::Severity) -> usize {
     answer.findings.iter().filter(|d| d.severity() == severity).count()
 }
 
-/// For a person: each finding with what to do, then the sum.
+/// Formats each finding with its fix, followed by a summary.
 pub(super) fn report(answer: &v1::DiagnoseResponse) -> String {
     let mut out = String::new();
     for found in &answer.findings {
@@ -63,7 +63,7 @@ pub(super) fn report(answer: &v1::DiagnoseResponse) -> String {
         } else {
             format!(" (node {})", found.node)
         };
-        // A String takes whatever is written to it.
+        // Writing to a `String` cannot fail.
         let _ = writeln!(out, "{severity:<8} {}{place}", at.join("  "));
         let _ = writeln!(out, "         {}", found.what);
         let _ = writeln!(out, "         to do: {}", found.todo);

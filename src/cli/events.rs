@@ -1,4 +1,4 @@
-//! `hactl events`: what happened to one cluster or to all, and what happens.
+//! `hactl events`: past and live events of one cluster or of all.
 
 mod follow;
 mod track;
@@ -14,7 +14,7 @@ use crate::when::{When, when};
 use crate::{Context, kinds};
 use track::Track;
 
-/// Most events of a cluster that are kept.
+/// Maximum number of events retained per cluster.
 const KEPT_MAX: u32 = 400;
 
 /// Arguments of `hactl events`.
@@ -23,7 +23,7 @@ pub(super) struct EventsArgs {
     /// The cluster. Default: all
     #[arg(value_name = "CLUSTER")]
     of: Option<String>,
-    /// Keep running, and show new events: none is repeated or left out, whichever node leads
+    /// Keep running, and show new events: none is repeated or skipped, even if the leader changes
     #[arg(short, long)]
     follow: bool,
     /// Only events after this number. Each cluster has its own numbers
@@ -38,7 +38,7 @@ pub(super) struct EventsArgs {
 }
 
 impl EventsArgs {
-    /// Whether an event is to be shown.
+    /// Checks whether an event passes the filters.
     fn wants(&self, event: &v1::Event) -> bool {
         let kind = kinds::of(event);
         self.after.is_none_or(|after| event.at_unix_ms > after.0)
@@ -46,7 +46,7 @@ impl EventsArgs {
     }
 }
 
-/// An event with the cluster that it is of.
+/// An event with the name of its cluster.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 struct Line {
     cluster: String,
@@ -54,7 +54,7 @@ struct Line {
     event: v1::Event,
 }
 
-/// What is printed without `--follow`.
+/// Output without `--follow`.
 #[derive(Debug, Serialize)]
 struct Lines {
     events: Vec<Line>,
@@ -108,13 +108,14 @@ pub(super) async fn run(mut context: Context, args: &EventsArgs) -> Result<(), F
     })
 }
 
-/// The names of all clusters.
+/// Returns the names of all clusters.
 async fn all(context: &mut Context) -> Result<Vec<String>, Failure> {
     let (status, _) = context.status("").await?;
     Ok(status.clusters.into_iter().map(|c| c.name).collect())
 }
 
-/// What is kept of a cluster's history after that event; of any node where there is no leader.
+/// Fetches the retained events after the ID `after`: from the leader, or from any node if there is
+/// none.
 async fn past(
     context: &mut Context,
     cluster: &str,
@@ -147,7 +148,7 @@ async fn ask(
         .await
 }
 
-/// The operation that an event belongs to, and who asked for it.
+/// Formats the operation that an event belongs to, and its requester.
 fn asked(event: &v1::Event) -> String {
     match (event.operation, event.requested_by.as_str()) {
         (0, _) => String::new(),

@@ -8,7 +8,7 @@ use crate::{Context, output};
 
 pub(super) async fn run(mut context: Context) -> Result<(), Failure> {
     let cluster = match context.cluster().await {
-        // Which clusters there are matters to nobody where nothing is decided.
+        // Without a leader, the explanation does not depend on the cluster.
         Err(_) if context.outlook.is_some() => String::new(),
         cluster => cluster?,
     };
@@ -26,7 +26,7 @@ pub(super) async fn run(mut context: Context) -> Result<(), Failure> {
     output::value(context.format, &answer, || text(&answer))
 }
 
-/// An explanation as text.
+/// Formats an explanation as text.
 pub(super) fn text(answer: &v1::ExplainResponse) -> String {
     let mut out = format!(
         "cluster {}: {} (says {}, the leader)\n",

@@ -1,4 +1,4 @@
-//! How `hactl` fails: what is printed, and with which exit code.
+//! Errors of `hactl`: their messages and exit codes.
 
 use std::io;
 
@@ -9,52 +9,51 @@ use crate::output;
 pub(super) enum Failure {
     /// The command line or the configuration is wrong.
     Usage(String),
-    /// It was not done, for a reason that was found here.
+    /// The command was refused by a local check.
     Refused {
-        /// What is wrong.
         message: String,
-        /// What to do; may be empty.
+        /// Suggested fix. May be empty.
         hint: String,
     },
-    /// The control plane was asked, and this came of it.
+    /// A request to the control plane failed.
     Client(quorate_client::Error),
-    /// There is no leader to ask; with which controllers do not answer.
+    /// There is no leader. The text lists the unreachable controllers.
     Leaderless(String),
-    /// What was printed says it all; only the exit code is missing.
+    /// The error was already printed, so only the exit code remains.
     Said(u8),
-    /// A question would have to be asked, and nobody is there to answer it.
+    /// A confirmation is required, but there is no terminal.
     NobodyToAsk,
-    /// An operation had not ended at the deadline.
+    /// The operation had not completed at the deadline.
     StillRunning(u64),
-    /// A revision was agreed on, and not all members had it at the deadline.
+    /// A revision was committed, but not all members had applied it at the deadline.
     Unsettled {
-        /// Which.
         revision: u64,
-        /// Who has not said anything of it.
+        /// Members that have not reported the revision.
         members: Vec<String>,
     },
-    /// The operator did not want to wait for the end of an operation.
+    /// The operator interrupted the wait for an operation.
     Interrupted(u64),
-    /// Reading or writing failed here.
+    /// A local I/O error.
     Io(io::Error),
 }
 
-/// It worked.
+/// Success.
 const DONE: u8 = 0;
-/// It was refused, or it failed.
+/// The command was refused or failed.
 pub(super) const REFUSED: u8 = 1;
 /// The command line or the configuration is wrong.
 const USAGE: u8 = 2;
-/// `hactl doctor` warns. Its codes are those of monitoring plugins: 0, 1, 2, and 3 for unknown.
+/// `hactl doctor` found warnings. It uses the exit codes of monitoring plugins: 0, 1, 2, and 3 for
+/// unknown.
 pub(super) const WARNINGS: u8 = 1;
-/// `hactl doctor` has found what does not work.
+/// `hactl doctor` found problems.
 pub(super) const PROBLEMS: u8 = 2;
-/// Nobody answered, or there is no leader.
+/// No node responded, or there is no leader.
 pub(super) const UNREACHABLE: u8 = 3;
 /// The outcome is unknown.
 pub(super) const UNKNOWN: u8 = 4;
 
-/// What scripts can rely on: every exit code, and what it says.
+/// All exit codes with their meanings. Scripts can rely on them.
 pub(super) const EXIT_CODES: [(u8, &str); 5] = [
     (DONE, "it worked"),
     (REFUSED, "it was refused, or it failed; nothing is unclear. doctor: warnings"),
@@ -95,23 +94,23 @@ impl Failure {
             }
             Failure::Client(quorate_client::Error::Refused(_)) | Failure::Refused { .. } => REFUSED,
             Failure::Said(code) => *code,
-            // Whoever read the output has enough of it.
+            // The reader of the output closed the pipe because it has read enough.
             Failure::Io(e) if e.kind() == io::ErrorKind::BrokenPipe => DONE,
             Failure::Io(_) => REFUSED,
         }
     }
 
-    /// Tells the operator, on standard error.
+    /// Prints the error to standard error.
     pub(super) fn print(&self) {
         let width = output::width(&io::stderr());
         for line in self.lines() {
             let line = output::folded(&line, width);
-            // Nobody can be told if this fails.
+            // A failure to write to standard error cannot be reported.
             let _ = io::Write::write_fmt(&mut io::stderr(), format_args!("{line}\n"));
         }
     }
 
-    /// What is wrong, in one line.
+    /// Returns the error message in one line.
     pub(super) fn summary(&self) -> String {
         let line = self.lines().into_iter().next().unwrap_or_default();
         line.strip_prefix("error: ").unwrap_or(&line).to_owned()
@@ -159,7 +158,7 @@ impl Failure {
     }
 }
 
-/// How to look at an operation that is not waited for.
+/// Returns a hint on how to check an operation that is no longer waited for.
 fn look(id: u64) -> String {
     format!("see `hactl operation show {id}`, wait again by `hactl operation wait {id}`")
 }

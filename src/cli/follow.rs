@@ -1,7 +1,7 @@
-//! Waiting for the end of an operation.
+//! Waits for an operation to complete and shows its progress.
 //!
-//! A verb that starts one holds `#[command(flatten)] wait: Wait` in its arguments, which brings
-//! `--no-wait`, and ends with [`finish`].
+//! A command that starts an operation includes `#[command(flatten)] wait: Wait` in its arguments,
+//! which adds `--no-wait`, and ends by calling [`finish`].
 
 use std::time::Duration;
 
@@ -14,19 +14,19 @@ use crate::operation::{one, what};
 use crate::progress::Progress;
 use crate::{Context, output};
 
-/// How often the clock of the line moves.
+/// Interval at which the elapsed time in the progress line is updated.
 const TICK: Duration = Duration::from_millis(100);
 
-/// The part of a command line that says whether to wait.
+/// The `--no-wait` option.
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(super) struct Wait {
-    /// Return as soon as it has begun
+    /// Return as soon as the operation has started
     #[arg(long)]
     pub(super) no_wait: bool,
 }
 
-/// Follows an operation to its end and says how it ended; `done` makes the text for people where
-/// it succeeded. SIGINT and the deadline end the wait, not the operation.
+/// Waits for an operation to complete and prints its result. `done` formats the human-readable text
+/// on success. SIGINT and the deadline stop the wait, not the operation.
 pub(super) async fn finish(
     mut context: Context,
     begun: Option<v1::Operation>,
@@ -62,7 +62,7 @@ pub(super) async fn finish(
     }
 }
 
-/// The operation as it is when it has ended, or at the deadline.
+/// Returns the operation once it has completed, or as it is at the deadline.
 async fn follow(context: &mut Context, begun: v1::Operation) -> Result<v1::Operation, Failure> {
     let (id, name) = (begun.id, title(&begun));
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -84,7 +84,7 @@ async fn follow(context: &mut Context, begun: v1::Operation) -> Result<v1::Opera
     }
 }
 
-/// `operation 3: switchover to b of cluster main`.
+/// Formats a title such as `operation 3: switchover to b of cluster main`.
 fn title(operation: &v1::Operation) -> String {
     format!("operation {}: {} of cluster {}", operation.id, what(operation), operation.cluster)
 }

@@ -1,4 +1,4 @@
-//! `hactl history`: what happened to a cluster.
+//! `hactl history`: the event history of a cluster.
 
 use clap::Args;
 use quorate_pb::v1;
@@ -15,7 +15,7 @@ pub(super) struct HistoryArgs {
     /// Keep running, and show new events
     #[arg(short, long)]
     follow: bool,
-    /// How many events, from the newest back: 1 to 400
+    /// Number of most recent events to show: 1 to 400
     #[arg(short = 'n', long, default_value_t = 30, value_name = "N",
           value_parser = clap::value_parser!(u32).range(1..=400))]
     limit: u32,
@@ -62,7 +62,7 @@ async fn leader_history(
         .await
 }
 
-/// Events as a table.
+/// Formats events as a table.
 pub(super) fn table(events: &[v1::Event], screen: Screen) -> String {
     if events.is_empty() {
         return "nothing has happened yet".to_owned();
@@ -84,7 +84,7 @@ fn show(format: Format, event: &v1::Event) -> Result<(), Failure> {
     })
 }
 
-/// Shows what happens, from whichever node answers, without a gap and without repeating.
+/// Prints new events from whichever node responds, without gaps or duplicates.
 async fn follow(mut context: Context, cluster: String, mut last: u64) -> Result<(), Failure> {
     loop {
         let request = v1::WatchHistoryRequest { cluster: cluster.clone(), after_event: last };

@@ -1,7 +1,8 @@
-//! `hactl restore --in-place`: the whole cluster goes back to an earlier moment.
+//! `hactl restore --in-place`: point-in-time recovery (PITR) of a whole cluster.
 //!
-//! The data is made ready beside that of a member of this node, while the cluster goes on. What may be ended at any time
-//! until then is over with the operation that puts it into place: see `domain::restore`.
+//! The restored data is prepared next to the data of a member of this node while the cluster keeps
+//! running. The restore can be aborted at any time until the operation that puts the data in place
+//! starts: see `domain::restore`.
 
 use clap::Args;
 use quorate_backup::restore::{Target, tablespaces};
@@ -23,19 +24,21 @@ use crate::operate::{refuse_on, report, requested_by};
 use crate::restore::{Chosen, Destination, Finish, RestoreArgs, fill, wanted};
 use crate::{Context, output};
 
-/// What is taken to be read and written in a second, for a word of how long it takes.
+/// Assumed restore throughput, for estimating the duration.
 const BYTES_PER_SECOND: u64 = 100 << 20;
 
-/// No backup contains them, because PostgreSQL writes no WAL for them.
+/// Warning about unlogged tables. No backup contains their data, because PostgreSQL writes no WAL
+/// for them.
 const UNLOGGED: &str = "Unlogged tables are emptied";
 
 /// Arguments of `hactl restore --in-place`.
 #[derive(Debug, Args)]
 pub(super) struct InPlaceArgs {
-    /// Take the whole cluster back: what came after the target is given up. On the node of a member
+    /// Restore the whole cluster in place: everything after the target is discarded. Run it on the
+    /// node of a member
     #[arg(long, requires = "aim")]
     pub(super) in_place: bool,
-    /// The member of this node that gets the data, and is the next primary, where there are several
+    /// The member of this node that gets the data and becomes the primary, if there are several
     #[arg(long, value_name = "MEMBER", requires = "in_place")]
     member: Option<String>,
     #[command(flatten)]
@@ -44,20 +47,20 @@ pub(super) struct InPlaceArgs {
     wait: Wait,
 }
 
-/// What would be done.
+/// Output of a dry run.
 #[derive(Debug, Serialize)]
 struct Outlook {
     cluster: String,
     member: String,
     backup: String,
-    /// What can be reached.
+    /// Start of the restorable time range.
     from_unix_ms: u64,
     to_unix_ms: u64,
-    /// About how long it takes until the cluster changes over.
+    /// Estimated time until the cluster switches to the restored data.
     about_ms: u64,
     /// Always true: see [`UNLOGGED`].
     empties_unlogged_tables: bool,
-    /// What stands against it.
+    /// Checks that would refuse the restore.
     problems: Vec<v1::Check>,
 }
 
@@ -149,7 +152,7 @@ pub(super) async fn run(mut context: Context, args: &RestoreArgs) -> Result<(), 
     .await
 }
 
-/// The member of this node that is meant.
+/// Selects the member of this node that the command applies to.
 pub(super) fn member_of<'a>(
     known: &'a Known,
     cluster: Option<&str>,
@@ -175,7 +178,7 @@ pub(super) fn member_of<'a>(
     }
 }
 
-/// The system identifier of the member's data, where that is there.
+/// Returns the system identifier of the member's data, if it has any.
 async fn system_of(own: &Member, user: &OsUser) -> Option<String> {
     let major = major_of(&own.data_dir);
     let binaries = Binaries::find(own.bin_dir.as_deref(), major, user).await.ok()?;
@@ -183,16 +186,17 @@ async fn system_of(own: &Member, user: &OsUser) -> Option<String> {
     Some(control.system_id.to_string())
 }
 
-/// Where the member's data is, as its agent finds it.
+/// Returns the member's directory layout, as its agent resolves it.
 fn layout(own: &Member) -> Result<Layout, Failure> {
-    // The other directories play no part here.
+    // The other directories are not used here.
     let other = || own.socket_dir.clone();
     let layout = Layout::new(own.data_dir.clone(), other(), other(), other());
     let layout = layout.and_then(|l| l.followed()?.settled()?.for_new());
     layout.map_err(failed)
 }
 
-/// Refuses where the data would not fit. What an earlier attempt has left is used again.
+/// Refuses the restore if the data would not fit. The check is skipped if an earlier attempt left
+/// files, which are reused.
 fn has_room(layout: &Layout, needed: u64) -> Result<(), Failure> {
     let dir = layout.restored_dir();
     let Some(above) = dir.parent().filter(|_| !dir.exists()) else { return Ok(()) };
@@ -211,7 +215,7 @@ fn has_room(layout: &Layout, needed: u64) -> Result<(), Failure> {
     ))
 }
 
-/// What a restore to there loses.
+/// Describes the data that a restore to `target` discards.
 fn given_up(target: &Target) -> String {
     match target {
         Target::Time(at) => {

@@ -1,7 +1,6 @@
-//! `hactl init`: the first configuration of a control plane, written for all of its nodes at once.
+//! `hactl init`: writes the initial configuration files for all nodes of a control plane.
 //!
-//! Owns the questions and the files. What is written is read back by the rules of `config`, so that
-//! a node never refuses what came from here.
+//! Each generated file is validated with the parser in `config`, so that a node never rejects it.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -17,16 +16,17 @@ use quorate_types::NodeName;
 use crate::failure::Failure;
 use crate::{confirm, output};
 
-/// Random bytes of the secret: 64 hexadecimal digits.
+/// Number of random bytes in the secret, which gives 64 hexadecimal digits.
 const SECRET_BYTES: usize = 32;
 
 /// Arguments of `hactl init`.
 #[derive(Debug, Args)]
 pub(super) struct InitArgs {
-    /// A node with a PostgreSQL, such as n1=10.0.0.1. Once for each; without any you are asked
+    /// A node that runs PostgreSQL, such as n1=10.0.0.1. Repeat it for each node; without any you
+    /// are prompted
     #[arg(long = "node", value_name = "NAME=HOST")]
     nodes: Vec<String>,
-    /// A node without a PostgreSQL, which only votes. Use one with two databases
+    /// A node without PostgreSQL, which only votes. Use one if you have two database nodes
     #[arg(long = "witness", value_name = "NAME=HOST")]
     witnesses: Vec<String>,
     /// Name of the control plane
@@ -52,7 +52,7 @@ pub(super) struct InitArgs {
     out: PathBuf,
 }
 
-/// One node, as it was named.
+/// A node given on the command line or at the prompt.
 struct Node {
     name: String,
     host: String,
@@ -85,7 +85,7 @@ pub(super) fn run(args: &InitArgs) -> Result<(), Failure> {
     output::line(next_steps(args, &nodes).trim_end())
 }
 
-/// The nodes of the command line, or else of the answers.
+/// Returns the nodes from the command line, or else prompts for them.
 fn nodes(args: &InitArgs) -> Result<Vec<Node>, Failure> {
     let mut nodes = Vec::new();
     for (given, database) in [(&args.nodes, true), (&args.witnesses, false)] {
@@ -155,7 +155,7 @@ fn asked() -> Result<Vec<Node>, Failure> {
     Ok(nodes)
 }
 
-/// The configuration of one node, which its `hanode` takes.
+/// Renders the configuration of one node and checks that `hanode` accepts it.
 fn checked(args: &InitArgs, nodes: &[Node], this: usize) -> Result<String, Failure> {
     let text = config_file(args, nodes, this);
     match Config::parse(&text, Path::new("/etc/quorate/hanode.toml")) {
@@ -222,7 +222,7 @@ fn client_file(args: &InitArgs, nodes: &[Node]) -> String {
     format!("# Nodes that hactl asks, any of them.\nendpoints = [{}]\n", endpoints.join(", "))
 }
 
-/// `host:port`; an IPv6 address is put into brackets.
+/// Formats `host:port`, with an IPv6 address in brackets.
 fn at(host: &str, port: u16) -> String {
     match host.parse::<std::net::Ipv6Addr>() {
         Ok(_) => format!("[{host}]:{port}"),

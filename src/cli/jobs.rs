@@ -18,7 +18,7 @@ pub(super) struct RestartArgs {
     /// The member
     #[arg(value_name = "MEMBER", required_unless_present = "rolling")]
     member: Option<String>,
-    /// All members, one after the other: the standbys first, the primary last, by a switchover
+    /// Restart all members one at a time: the standbys first, the primary last, after a switchover
     #[arg(long, conflicts_with = "member")]
     rolling: bool,
     /// With --rolling: only members with pending settings or replaced binaries
@@ -27,11 +27,11 @@ pub(super) struct RestartArgs {
     /// Restart MEMBER even if it is the primary: writes stop until it is back
     #[arg(long, conflicts_with = "rolling")]
     in_place: bool,
-    /// When to begin, such as 2026-11-23T02:00:00Z or +2h: within five minutes of that time, or
-    /// not at all
+    /// When to start, such as 2026-11-23T02:00:00Z or +2h. The restart begins within five minutes
+    /// of that time, or not at all
     #[arg(long, value_parser = when::moment, value_name = "TIME")]
     at: Option<u64>,
-    /// Give up after this long, such as 90s, 10m or 2h
+    /// Abort after this long, such as 90s, 10m or 2h
     #[arg(long, value_parser = when::length, value_name = "TIME", conflicts_with = "at")]
     deadline: Option<Duration>,
     /// Only check, and change nothing
@@ -59,7 +59,7 @@ pub(super) struct ReinitArgs {
     /// The standby
     #[arg(value_name = "MEMBER")]
     member: String,
-    /// Give up after this long, such as 90s, 10m or 2h
+    /// Abort after this long, such as 90s, 10m or 2h
     #[arg(long, value_parser = when::length, value_name = "TIME")]
     deadline: Option<Duration>,
     /// Only check, and change nothing
@@ -154,7 +154,7 @@ fn question(args: &RestartArgs, cluster: &str, members: &[String]) -> String {
     }
 }
 
-/// How long it took, and who is primary where that changed.
+/// Formats the completion message: the duration, and the primary if it changed.
 fn done(what: &str, ended: &v1::Operation) -> String {
     let took = ended.ended_unix_ms.saturating_sub(ended.started_unix_ms);
     match ended.primary.as_str() {

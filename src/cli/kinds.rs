@@ -1,17 +1,18 @@
-//! The kinds of events, as they are named in JSON and on the command line.
+//! Names of event kinds in JSON and on the command line.
 
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
 use quorate_pb::{DESCRIPTORS, v1};
 
-/// The kind of an event, such as "alarm-raised"; "unknown" for one that this version does not know.
+/// Returns the kind of an event, such as "alarm-raised", or "unknown" if this version does not know
+/// it.
 pub(super) fn of(event: &v1::Event) -> String {
     let value = event.kind.as_ref().and_then(|k| serde_json::to_value(k).ok());
     let name = value.as_ref().and_then(|v| v.as_object()).and_then(|o| o.keys().next().cloned());
     name.map_or_else(|| "unknown".to_owned(), |n| n.replace('_', "-"))
 }
 
-/// Reads a kind as an argument.
+/// Parses an event kind from a command-line argument.
 pub(super) fn known(text: &str) -> Result<String, String> {
     let wanted = text.trim().to_ascii_lowercase().replace('_', "-");
     let all = all();
@@ -21,7 +22,7 @@ pub(super) fn known(text: &str) -> Result<String, String> {
     }
 }
 
-/// All kinds, by the description of the API that is compiled in.
+/// Returns all kinds, from the compiled-in protobuf descriptors of the API.
 fn all() -> Vec<String> {
     let Ok(set) = FileDescriptorSet::decode(DESCRIPTORS) else { return Vec::new() };
     let ours = set.file.iter().filter(|f| f.package() == "quorate.v1");

@@ -1,8 +1,8 @@
-//! What can be said without a leader: which controllers answer, and what follows from it.
+//! Status and diagnosis without a Raft leader: which controllers respond, and what that implies.
 //!
-//! A leader answers within milliseconds, and an election takes about a second. So who waits longer
-//! asks all controllers whether there is a leader at all, instead of waiting to the end of the time
-//! that an answer may take.
+//! A leader responds within milliseconds, and an election takes about a second. So a command that
+//! has waited longer asks all controllers whether there is a leader at all, instead of waiting for
+//! its full timeout.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,42 +15,43 @@ use tokio::time::{Instant, sleep};
 use crate::failure::{Failure, UNREACHABLE};
 use crate::{Context, output};
 
-/// How long an answer of the leader is waited for before the controllers are asked for one.
+/// Time to wait for the leader's response before the controllers are probed.
 const GRACE: Duration = Duration::from_millis(700);
-/// How long one controller is asked; the client gives half of it to each attempt.
+/// Timeout for probing one controller. The client gives half of it to each attempt.
 const ASK: Duration = Duration::from_millis(1100);
-/// How long an election is waited for where enough controllers answer.
+/// Time to wait for an election if enough controllers respond.
 const ELECTION_MAX: Duration = Duration::from_secs(5);
-/// A controller that has not answered the leader for so long does not follow it, in milliseconds.
+/// A controller that has not responded to the leader for longer than this, in milliseconds, does
+/// not count as following it.
 const CONTACT_MS_MAX: u64 = 1000;
 
-/// An answer of the leader, or what is known without one.
+/// The leader's response, or the controllers' states if there is no leader.
 pub(super) enum Led<T> {
     Answer(T),
     Leaderless(Outlook),
 }
 
-/// What the controllers answer, asked one by one.
+/// The results of probing each controller individually.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Outlook {
-    /// What each of those that answer knows, by the address that it was asked at.
+    /// Status from each node that responded, keyed by the address that was used.
     known: BTreeMap<String, v1::Status>,
-    /// Every controller that one of them knows.
+    /// Every controller that any of those nodes knows.
     asked: Vec<Asked>,
 }
 
-/// A controller, and what it answers.
+/// The result of probing one controller.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 struct Asked {
     controller: String,
     address: String,
-    /// Why it does not answer; absent where it does.
+    /// Why the controller is unreachable, or `None` if it responded.
     silent: Option<String>,
-    /// Whom it takes for the leader; empty where it knows none that answers.
+    /// The leader according to this controller. Empty if it knows none that responds.
     leader: String,
 }
 
-/// Waits for an answer of the leader as long as there is one.
+/// Waits for the leader's response as long as a leader exists or may soon be elected.
 pub(super) async fn led<T>(
     client: &Client,
     answer: impl Future<Output = Result<T, quorate_client::Error>>,
@@ -81,7 +82,7 @@ pub(super) async fn led<T>(
     }
 }
 
-/// Asks the endpoints, and every controller that one of them names, all at once.
+/// Concurrently probes the endpoints and every controller that they name.
 async fn look(client: &Client) -> Outlook {
     let mut asking = JoinSet::new();
     let mut begun = BTreeSet::new();
@@ -108,7 +109,7 @@ async fn look(client: &Client) -> Outlook {
     }
     let mut asked: BTreeMap<String, Asked> = BTreeMap::new();
     for controller in known.values().flat_map(|s| &s.raft).flat_map(|raft| &raft.controllers) {
-        // It may be reached by another address than the one that it gives.
+        // The controller may have been reached at an address other than the one it advertises.
         let own = known.values().find(|status| status.node == controller.name);
         let silence = silent.get(&controller.address).cloned();
         let one = Asked {
@@ -120,7 +121,7 @@ async fn look(client: &Client) -> Outlook {
         asked.insert(controller.name.clone(), one);
     }
     let mut asked: Vec<Asked> = asked.into_values().collect();
-    // A name that was true a moment ago: a follower knows its leader until it has voted again.
+    // Clear stale leader names: a follower remembers its leader until it votes again.
     let answers: BTreeSet<String> =
         asked.iter().filter(|a| a.silent.is_none()).map(|a| a.controller.clone()).collect();
     asked.iter_mut().filter(|a| !answers.contains(&a.leader)).for_each(|a| a.leader.clear());
@@ -138,7 +139,7 @@ async fn ask(mut client: Client) -> Result<v1::Status, String> {
 }
 
 impl Outlook {
-    /// Whether one of them leads, and the majority follows it.
+    /// Checks whether a controller is the leader and a majority follows it.
     fn has_leader(&self) -> bool {
         self.known.values().filter(|status| status.from_leader).any(|status| {
             let Some(raft) = &status.raft else { return false };
@@ -150,14 +151,14 @@ impl Outlook {
         })
     }
 
-    /// Whether so many answer, or are only slow to, that there may be a leader soon.
+    /// Checks whether a majority responds or is merely slow, so that a leader may be elected soon.
     fn may_elect(&self) -> bool {
         let here = |a: &&Asked| a.silent.as_ref().is_none_or(|why| why == NO_ANSWER);
         self.asked.iter().filter(here).count() > self.asked.len() / 2
     }
 
-    /// What one of those that answer knows of a cluster, or of all. It names no leader: whoever that
-    /// was does not lead now.
+    /// Returns the status of one cluster, or of all, from the responding node with the highest
+    /// term. The leader is cleared, because that node no longer leads.
     pub(super) async fn status(
         &self,
         client: &Client,
@@ -181,7 +182,7 @@ impl Outlook {
         Ok(status)
     }
 
-    /// Which controllers do not answer, for a person.
+    /// Describes the unreachable controllers.
     pub(super) fn missing(&self) -> String {
         let silent = self.asked.iter().filter(|a| a.silent.is_some());
         let names: Vec<&str> = silent.map(|a| a.controller.as_str()).collect();
@@ -192,7 +193,7 @@ impl Outlook {
         }
     }
 
-    /// Beside a status that no leader has given.
+    /// Returns the note shown with a status that did not come from a leader.
     pub(super) fn note(&self) -> String {
         format!(
             "there is no leader: {}. This is what was agreed on, as far as one controller knows; what \
@@ -201,7 +202,7 @@ impl Outlook {
         )
     }
 
-    /// The same as the finding of a doctor.
+    /// Returns the missing leader as a `hactl doctor` finding.
     pub(super) fn diagnosis(&self) -> v1::Diagnosis {
         v1::Diagnosis {
             check: "control-plane.leader".to_owned(),
@@ -218,7 +219,7 @@ impl Outlook {
     }
 }
 
-/// Explains why there is no leader, as far as it can be seen from here.
+/// Explains why there is no leader, as far as this client can tell.
 pub(super) fn explain(context: &Context, outlook: &Outlook) -> Result<(), Failure> {
     let name = outlook.known.values().next().map_or("", |s| s.control_plane.as_str());
     output::value(context.format, &outlook.asked, || text(name, &outlook.asked))?;
@@ -281,7 +282,7 @@ mod tests {
         let told = text("cp", &electing);
         assert!(told.contains("an election may be going on"), "{told}");
         assert!(Outlook { asked: electing, ..Outlook::default() }.may_elect());
-        // One that is only slow may lead.
+        // A controller that is merely slow may be the leader.
         let slow = vec![one("n1", None), one("n2", Some(NO_ANSWER)), one("n3", Some("refused"))];
         assert!(Outlook { asked: slow, ..Outlook::default() }.may_elect());
     }

@@ -1,7 +1,6 @@
-//! `hactl`: what an operator types.
+//! The `hactl` command-line interface: argument parsing, output and exit codes.
 //!
-//! Owns the command line, its output and its exit codes. Imports `client` and `pb`. It runs on a
-//! person's machine, over real sockets and terminals, so it uses tokio directly.
+//! It runs on an operator's machine with real sockets and terminals, so it uses tokio directly.
 
 #![allow(clippy::disallowed_methods)]
 
@@ -68,16 +67,17 @@ use failure::Failure;
 use leaderless::{Led, Outlook};
 use output::{Colour, Format};
 
-/// Longest wait for an answer where `--timeout` is not given.
+/// Default timeout for a response.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest wait for the end of an operation where `--timeout` is not given.
+/// Default timeout for an operation to complete.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Where the socket of the node on this machine is, with the `run_dir` of the example and without one.
+/// Paths of the local node's API socket: with the `run_dir` of the example configuration, and with
+/// the default.
 const SOCKETS: [&str; 2] = ["/run/quorate/api.sock", "/var/lib/quorate/run/api.sock"];
-/// The same for a restart of all members.
+/// Default timeout for a restart of all members.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(3600);
-/// And for a copy.
+/// Default timeout for reinitializing a member.
 const COPY_TIMEOUT: Duration = Duration::from_secs(86_400);
 
 /// Shows and changes the PostgreSQL clusters that Quorate runs.
@@ -90,13 +90,13 @@ pub struct Cli {
     command: Command,
 }
 
-/// What every command takes. Apart from its own options, which are what its help is asked for.
+/// Global options. They are listed apart from each command's own options in its help.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Options of every command")]
 struct Common {
-    /// Nodes to ask. Any of them will do: hactl finds the leader. Default: the socket of the node on
-    /// this machine, then `endpoints` in ~/.config/quorate/hactl.toml or /etc/quorate/hactl.toml,
-    /// else 127.0.0.1:7401
+    /// Nodes to connect to. Any of them will do: hactl finds the leader. Default: the socket of the
+    /// node on this machine, then `endpoints` in ~/.config/quorate/hactl.toml or
+    /// /etc/quorate/hactl.toml, else 127.0.0.1:7401
     #[arg(
         short,
         long = "endpoint",
@@ -107,61 +107,62 @@ struct Common {
         value_name = "HOST:PORT"
     )]
     endpoints: Vec<String>,
-    /// The cluster. Default: `cluster` in the configuration file, else the only one there is
+    /// The cluster. Default: `cluster` in the configuration file, else the only cluster
     #[arg(short, long, global = true, env = "HACTL_CLUSTER", value_name = "NAME")]
     cluster: Option<String>,
-    /// Form of the output
+    /// Output format
     #[arg(short, long, global = true, value_enum, default_value_t = Format::Table)]
     output: Format,
-    /// Whether to use colours
+    /// Whether to use colors
     #[arg(long, global = true, value_enum, value_name = "WHEN", default_value_t)]
     color: Colour,
-    /// How long to wait, such as 500ms, 10s or 2m. Default: 10s for an answer, 60s for an operation
+    /// How long to wait, such as 500ms, 10s or 2m. Default: 10s for a response, 60s for an
+    /// operation
     #[arg(long, global = true, value_parser = settings::duration, value_name = "TIME")]
     timeout: Option<Duration>,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Write the first configuration of all nodes, after a few questions
+    /// Write the initial configuration of all nodes, after a few questions
     Init(init::InitArgs),
     /// Show clusters and members
     Status(status::StatusArgs),
-    /// Show clusters and members as they are now, with keys for what to do next
+    /// Show a live view of clusters and members, with keys for common actions
     Top,
     /// Make a standby the primary, without losing a commit
     Switchover(operate::SwitchoverArgs),
-    /// Replace a primary that is gone, if that does not happen by itself
+    /// Replace a failed primary, if automatic failover does not
     Failover(operate::FailoverArgs),
-    /// Restart a member, or all of them one after the other
+    /// Restart a member, or all members one at a time
     Restart(jobs::RestartArgs),
-    /// Make PostgreSQL read its configuration again
+    /// Reload PostgreSQL's configuration
     Reload(jobs::ReloadArgs),
-    /// Copy a standby anew from the primary; its old data is kept aside
+    /// Re-clone a standby from the primary; its old data is kept aside
     #[command(alias = "reinitialise", alias = "reinitialize")]
     Reinit(jobs::ReinitArgs),
     /// Disable automatic actions, including failover
     Pause(jobs::PauseArgs),
-    /// End a pause
+    /// Enable automatic actions again after a pause
     Resume,
     /// Show operations, wait for one, or cancel one
     #[command(alias = "op")]
     Operation(operation::OperationArgs),
-    /// Show what happened to a cluster
+    /// Show the history of a cluster
     History(history::HistoryArgs),
     /// Show the events of one cluster or of all, and follow them
     Events(events::EventsArgs),
     /// Show the logs of PostgreSQL and of hanode, of all nodes or of one
     #[command(alias = "log")]
     Logs(logs::LogsArgs),
-    /// Write everything that an incident needs into one archive: the last changes of primary step by
-    /// step, status, specification, logs, without secrets
+    /// Write an incident report archive without secrets: recent failovers and switchovers step by
+    /// step, status, cluster configuration and logs
     Report(report::ReportArgs),
     /// Show, add and remove the nodes of the control plane
     Node(node::NodeArgs),
-    /// Say who may call this control plane, and show who changed what
+    /// Manage access to this control plane, and show the audit log
     Access(access::AccessArgs),
-    /// Show and change the specification of a cluster: how commits wait, parameters, access rules
+    /// Show and change the cluster configuration: synchronous replication, parameters, access rules
     Config(config::ConfigArgs),
     /// Show, add and remove members
     #[command(subcommand)]
@@ -169,17 +170,20 @@ enum Command {
     /// Show, create and remove clusters
     #[command(subcommand)]
     Cluster(clusters::ClusterCommand),
-    /// Say what the cluster waits for, why, and what to do
+    /// Explain what the cluster is waiting for, why, and what to do
     Explain,
-    /// Check everything, and say what to do. Exits with 1 for warnings, 2 for problems
+    /// Run all checks and suggest fixes. Exits with 1 for warnings, 2 for problems
     Doctor(doctor::DoctorArgs),
-    /// List base backups, take one, print the key that opens them, or resume them after a restore. On a node, or where a file says where they are
+    /// List base backups, take one, print the encryption key, or resume backups after a restore.
+    /// Runs on a node, or with a file that configures the repositories
     Backup(backup::BackupArgs),
-    /// Restore a cluster's data to this machine, as it was at any moment, or take the whole cluster back
+    /// Restore a cluster's data to this machine at any point in time (PITR), or restore the whole
+    /// cluster in place
     Restore(restore::RestoreArgs),
     /// List data directories that were replaced and kept
     Aside,
-    /// Show clients that come by proxies, who waits, and whose sessions would end with a switchover
+    /// Show clients connected through proxies: which are waiting, and which sessions a switchover
+    /// would terminate
     Clients,
     /// List the pools, clients and servers of proxies; reconnect, kill a client, pause a database
     Proxy(proxy::ProxyArgs),
@@ -187,32 +191,33 @@ enum Command {
     Dsn(connect::DsnArgs),
     /// Run psql against the primary
     Psql(connect::PsqlArgs),
-    /// List PostgreSQL's processes on this host, with the process numbers that PostgreSQL reports
+    /// List PostgreSQL's processes on this host, with the PIDs that PostgreSQL reports
     Ps(ps::PsArgs),
-    /// Save, show or restore the agreed state of the control plane
+    /// Save, show or restore the replicated state of the control plane
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
-    /// Recover from the loss of most controllers, from the one on this node. Stop hanode first
+    /// Recover from the loss of a majority of controllers, using the one on this node. Stop hanode
+    /// first
     Recover(rescue::RecoverArgs),
     /// Retire the controller on this node for a recovery on another one. Stop hanode first
     Retire(rescue::RetireArgs),
     /// Print the completions for a shell
     Completion(manual::CompletionArgs),
-    /// Write manual pages and completions of all shells into a directory
+    /// Write manual pages and completions for all shells into a directory
     #[command(hide = true)]
     Manual(manual::ManualArgs),
     /// Print the version
     Version,
 }
 
-/// Everything that a command works with.
+/// The API client and global options that a command runs with.
 struct Context {
     client: Client,
     cluster: Option<String>,
     format: Format,
-    /// Longest wait for an answer, or for the end of what was asked for.
+    /// Timeout for a response, or for the requested operation to complete.
     limit: Duration,
-    /// What the controllers answered, where none of them led.
+    /// The controllers' responses, if none of them was the leader.
     outlook: Option<Outlook>,
 }
 
@@ -221,7 +226,8 @@ impl Context {
         let file = settings::File::find()?;
         let endpoints = settings::endpoints(&common.endpoints, &file, &SOCKETS);
         let limit = common.timeout.unwrap_or(default_timeout);
-        // A change is never sent long after it was typed, however long its end is waited for.
+        // Never send a change long after it was typed, however long the wait for its completion may
+        // be.
         let answer = limit.min(READ_TIMEOUT);
         Ok(Self {
             client: Client::new(&endpoints, answer)?.patient(limit).holding(file.holder()?),
@@ -232,7 +238,7 @@ impl Context {
         })
     }
 
-    /// The cluster that was named, or the only one.
+    /// Returns the cluster that was specified, or else the only one.
     async fn cluster(&mut self) -> Result<String, Failure> {
         if let Some(name) = &self.cluster {
             return Ok(name.clone());
@@ -250,7 +256,7 @@ impl Context {
         }
     }
 
-    /// The leader's status; without a leader what any node knows, and true.
+    /// Returns the leader's status. Without a leader, returns what any node knows, and `true`.
     async fn status(&mut self, cluster: &str) -> Result<(v1::Status, bool), Failure> {
         let client = self.client.clone();
         match leaderless::led(&client, self.client.status(cluster)).await? {
@@ -263,13 +269,14 @@ impl Context {
         }
     }
 
-    /// Asks the leader something that changes nothing, or says within two seconds that there is none.
+    /// Sends a read-only request to the leader, or reports within two seconds that there is no
+    /// leader.
     async fn ask_leader<T, F, Fut>(&mut self, call: F) -> Result<Led<T>, Failure>
     where
         F: FnMut(quorate_client::Connection) -> Fut,
         Fut: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
-        // It may have been found out a moment ago that there is none.
+        // A previous call may have just found that there is no leader.
         if let Some(outlook) = self.outlook.take() {
             return Ok(Led::Leaderless(outlook));
         }
@@ -357,7 +364,7 @@ async fn run(cli: Cli) -> Result<(), Failure> {
     }
 }
 
-/// Where the settings are read from, in this order; the first file that exists counts alone.
+/// Returns the candidate settings files in order. Only the first that exists is read.
 fn settings_files() -> Vec<PathBuf> {
     let home = std::env::var_os("HOME").filter(|h| !h.is_empty());
     let config = std::env::var_os("XDG_CONFIG_HOME").filter(|c| !c.is_empty());

@@ -1,4 +1,4 @@
-//! `hactl logs`: what PostgreSQL and the daemons have logged, on whichever node that is.
+//! `hactl logs`: the server logs of PostgreSQL and the daemons, from any node.
 
 mod read;
 
@@ -17,11 +17,11 @@ use crate::when::{When, when};
 pub(super) use read::all;
 use read::{Reader, Said};
 
-/// What is shown where neither `--lines` nor `--since` is given.
+/// Number of lines shown if neither `--lines` nor `--since` is given.
 const LINES: u32 = 100;
-/// Most lines of a node.
+/// Maximum number of lines per node.
 pub(super) const LINES_MAX: u32 = 20_000;
-/// Messages that wait to be shown.
+/// Maximum number of messages queued for printing.
 const WAITING_MAX: usize = 100;
 
 /// Arguments of `hactl logs`.
@@ -30,13 +30,13 @@ pub(super) struct LogsArgs {
     /// A member, as NAME or CLUSTER/NAME, or a node. Default: all nodes
     #[arg(value_name = "MEMBER|NODE")]
     of: Option<String>,
-    /// Keep running, and show what is logged
+    /// Keep running, and show new lines
     #[arg(short, long)]
     follow: bool,
     /// Only lines from this time on: 15m, 2h or 1d ago, or a date and time (UTC unless it has a zone)
     #[arg(long, value_name = "TIME", value_parser = when, allow_hyphen_values = true)]
     since: Option<When>,
-    /// At most so many lines, the last ones. Default: 100, with --since 20000 of each node
+    /// Show at most this many of the last lines. Default: 100, with --since 20000 of each node
     #[arg(
         short = 'n',
         long,
@@ -44,12 +44,12 @@ pub(super) struct LogsArgs {
         value_parser = clap::value_parser!(u32).range(1..=i64::from(LINES_MAX))
     )]
     lines: Option<u32>,
-    /// Only the log of one of the two
+    /// Show only the log of this program
     #[arg(long, value_enum, value_name = "PROGRAM")]
     only: Option<Program>,
 }
 
-/// Whose log it is.
+/// The program that wrote a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Program {
     /// PostgreSQL.
@@ -58,7 +58,7 @@ enum Program {
     Hanode,
 }
 
-/// A line with the node that it is of.
+/// A log line with the name of its node.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(super) struct Line {
     pub(super) node: String,
@@ -66,7 +66,7 @@ pub(super) struct Line {
     pub(super) line: v1::LogLine,
 }
 
-/// What is printed without `--follow`.
+/// Output without `--follow`.
 #[derive(Debug, Serialize)]
 struct Lines<'a> {
     lines: &'a [Line],
@@ -76,7 +76,7 @@ struct Lines<'a> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Target {
     node: String,
-    /// Cluster and name.
+    /// Cluster name and member name.
     member: Option<(String, String)>,
 }
 
@@ -178,7 +178,8 @@ pub(super) fn nodes(status: &v1::Status) -> BTreeSet<String> {
     controllers.chain(members).cloned().collect()
 }
 
-/// Whose logs are meant. A member goes before a node of the same name.
+/// Resolves the argument to the logs to read. A member takes precedence over a node of the same
+/// name.
 fn targets(
     status: &v1::Status,
     of: Option<&str>,
@@ -223,7 +224,7 @@ fn targets(
     }
 }
 
-/// How lines are shown.
+/// Prints log lines with aligned labels.
 struct Shown {
     format: Format,
     several: bool,
@@ -238,12 +239,12 @@ impl Shown {
         let label = label(line, self.several);
         self.width = self.width.max(label.chars().count());
         let (width, text) = (self.width, plain(&line.line.text));
-        // Not folded: lines of logs are searched and copied.
+        // Do not wrap: log lines are searched and copied.
         output::line(format!("{label:<width$}  {text}"))
     }
 }
 
-/// Who has written a line.
+/// Returns the label of the program or member that wrote a line.
 pub(super) fn label(line: &Line, several: bool) -> String {
     match (line.line.member.as_str(), several) {
         ("", false) => "hanode".to_owned(),
@@ -252,7 +253,8 @@ pub(super) fn label(line: &Line, several: bool) -> String {
     }
 }
 
-/// Text that somebody else has written, without what would command the terminal.
+/// Replaces control characters in untrusted text, so that it cannot send escape sequences to the
+/// terminal.
 pub(super) fn plain(text: &str) -> String {
     text.chars().map(|c| if c.is_control() && c != '\t' { '?' } else { c }).collect()
 }

@@ -1,4 +1,4 @@
-//! Manual pages and completions, written by the programs from their own command lines.
+//! Generates manual pages and shell completions from the programs' command-line definitions.
 
 use std::fs;
 use std::io::{self, Write};
@@ -12,7 +12,7 @@ use crate::failure::{EXIT_CODES, Failure};
 /// Arguments of `completion`.
 #[derive(Debug, Args)]
 pub(super) struct CompletionArgs {
-    /// Which shell
+    /// The shell
     #[arg(value_enum)]
     shell: Shell,
 }
@@ -20,7 +20,7 @@ pub(super) struct CompletionArgs {
 /// Arguments of the hidden command that packages use.
 #[derive(Debug, Args)]
 pub struct ManualArgs {
-    /// The directory, which is made; below it `man1` or `man8`, and `bash`, `zsh`, `fish`
+    /// The directory to create, with subdirectories `man1` or `man8`, and `bash`, `zsh`, `fish`
     directory: PathBuf,
 }
 
@@ -54,7 +54,7 @@ pub fn write(mut command: Command, args: &ManualArgs) -> io::Result<()> {
 fn write_pages(command: &Command, section: &str, dir: &Path) -> io::Result<()> {
     let name = command.get_display_name().unwrap_or_else(|| command.get_name()).to_owned();
     let mut text = Vec::new();
-    // What follows the help text of hactl are its exit codes: they have a section of their own.
+    // The text after hactl's help lists the exit codes, which get their own section here.
     let page = clap_mangen::Man::new(command.clone().after_help(None::<&str>));
     let page = page.title(&name).section(section);
     page.source(concat!("Quorate ", env!("CARGO_PKG_VERSION"))).render(&mut text)?;
@@ -69,7 +69,7 @@ fn write_pages(command: &Command, section: &str, dir: &Path) -> io::Result<()> {
 fn exit_status(page: &mut Vec<u8>) -> io::Result<()> {
     writeln!(page, ".SH \"EXIT STATUS\"")?;
     for (code, meaning) in EXIT_CODES {
-        // A backquote is a quotation mark of its own in roff.
+        // roff renders a backquote as an opening quotation mark.
         writeln!(page, ".TP\n.B {code}\n{}", meaning.replace('`', "\\(aq"))?;
     }
     writeln!(page, ".SH FILES\n.TP\n.I /etc/quorate/hactl.toml\nnodes to ask, and the cluster")?;

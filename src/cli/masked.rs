@@ -1,13 +1,13 @@
-//! Values that may hold a secret, left out of what is shown.
+//! Redacts values that may contain secrets from the output.
 
 use quorate_domain::specification::{may_be_secret, without_options};
 use serde_json::Value;
 
-/// Stands in the place of a value where an option shows it.
+/// Placeholder for a redacted value that `--secrets` would show.
 pub(super) const HIDDEN: &str = "(not shown; see --secrets)";
 
-/// Hides the values of settings by whose name they may be secrets, and the options of HBA lines: `hidden`
-/// stands in their place.
+/// Replaces with `hidden` the values of settings whose names suggest a secret, and the options of
+/// HBA lines.
 pub(super) fn mask(value: &mut Value, hidden: &str) {
     match value {
         Value::Array(values) => values.iter_mut().for_each(|value| mask(value, hidden)),

@@ -1,4 +1,4 @@
-//! `hactl member`: who belongs to a cluster.
+//! `hactl member`: lists, adds and removes the members of a cluster.
 
 use clap::{Args, Subcommand};
 use quorate_pb::{text, v1};
@@ -11,18 +11,18 @@ use crate::operate::{refuse_on, report_checks, requested_by};
 use crate::output::{self, Format};
 use crate::table::{Column, Screen, Text, render};
 
-/// How often the status is looked at while a member leaves.
+/// Interval between status requests while a member is being removed.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
 /// Commands of `hactl member`.
 #[derive(Debug, Subcommand)]
 pub(super) enum MemberCommand {
-    /// List the members, those that leave, and those that were removed
+    /// List the members, including those that are leaving or were removed
     List,
-    /// Allow a removed member to come back, or cancel a removal that is under way
+    /// Allow a removed member to rejoin, or cancel a removal in progress
     #[command(override_usage = "hactl member add [OPTIONS] [CLUSTER] <MEMBER>")]
     Add(AddArgs),
-    /// Take a standby out of the cluster. Its PostgreSQL is stopped, and its data is kept
+    /// Remove a standby from the cluster. Its PostgreSQL is stopped, and its data is kept
     #[command(override_usage = "hactl member remove [OPTIONS] [CLUSTER] <MEMBER>")]
     Remove(RemoveArgs),
 }
@@ -30,7 +30,7 @@ pub(super) enum MemberCommand {
 /// Arguments of `hactl member add`.
 #[derive(Debug, Args)]
 pub(super) struct AddArgs {
-    /// The member. Before it the cluster, unless --cluster names it or there is only one
+    /// The member, preceded by the cluster unless --cluster names it or there is only one
     #[arg(num_args = 1..=2, value_name = "MEMBER", required = true)]
     names: Vec<String>,
 }
@@ -38,7 +38,7 @@ pub(super) struct AddArgs {
 /// Arguments of `hactl member remove`.
 #[derive(Debug, Args)]
 pub(super) struct RemoveArgs {
-    /// The member. Before it the cluster, unless --cluster names it or there is only one
+    /// The member, preceded by the cluster unless --cluster names it or there is only one
     #[arg(num_args = 1..=2, value_name = "MEMBER", required = true)]
     names: Vec<String>,
     /// Only check, and change nothing
@@ -65,7 +65,7 @@ pub(super) async fn run(context: Context, command: &MemberCommand) -> Result<(),
     }
 }
 
-/// `CLUSTER MEMBER`, or `MEMBER` of the cluster that is meant anyway.
+/// Resolves `CLUSTER MEMBER`, or `MEMBER` alone in the default cluster.
 async fn names(context: &mut Context, names: &[String]) -> Result<(String, String), Failure> {
     match names {
         [cluster, member] => Ok((cluster.clone(), member.clone())),
@@ -153,7 +153,7 @@ async fn remove(mut context: Context, args: &RemoveArgs) -> Result<(), Failure> 
     ))
 }
 
-/// Waits until the member is gone, or stays.
+/// Waits until the member is removed or its removal is aborted.
 async fn follow(context: &mut Context, cluster: &str, member: &str) -> Result<(), Failure> {
     let end = Instant::now() + context.limit;
     loop {

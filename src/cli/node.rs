@@ -1,4 +1,4 @@
-//! `hactl node`: the nodes of the control plane.
+//! `hactl node`: lists, adds and removes the nodes of the control plane.
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
@@ -18,9 +18,9 @@ use crate::operate::requested_by;
 use crate::output::{self, Format, age, time};
 use crate::table::{Column, Screen, Text, Tone, render};
 
-/// Where the secret is looked for by default, as in the example configuration.
+/// Default path of the secret, as in the example configuration.
 const SECRET_FILE: &str = "/etc/quorate/secret";
-/// How often the end of a removal is looked for.
+/// Interval between checks whether a removal has completed.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
 /// Arguments of `hactl node`.
@@ -36,9 +36,9 @@ enum Verb {
     List,
     /// Add a node, and write the join file for `hanode join` on the new host
     Add(AddArgs),
-    /// Remove a controller for good: its id is never used again
+    /// Remove a controller permanently: its id is never used again
     Remove(RemoveArgs),
-    /// Show what happened to the nodes
+    /// Show the history of node changes
     History,
 }
 
@@ -46,19 +46,20 @@ enum Verb {
 struct AddArgs {
     /// Name of the new node
     name: String,
-    /// Where the other nodes reach it
+    /// The address at which the other nodes reach it
     #[arg(long, value_name = "HOST:PORT")]
     address: String,
-    /// What it does: vote, run PostgreSQL, or both
+    /// Its roles: vote, run PostgreSQL, or both
     #[arg(long, value_delimiter = ',', value_enum, default_values_t = [RoleArg::Controller])]
     roles: Vec<RoleArg>,
     /// The join file to write. Default: NAME.join.toml
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// The secret that all nodes share: needed only without a key, and elsewhere than on a node
+    /// The secret that all nodes share: needed only without an API token, and when not run on a
+    /// node
     #[arg(long, value_name = "FILE", default_value = SECRET_FILE)]
     secret_file: PathBuf,
-    /// Give up if the node does not vote within this many hours
+    /// Abort the join if the node does not vote within this many hours
     #[arg(long, value_name = "HOURS", default_value_t = 24,
           value_parser = clap::value_parser!(u64).range(1..=168))]
     expires: u64,
@@ -86,7 +87,7 @@ struct RemoveArgs {
     /// Remove it even if members are registered on it. Only for a node that is dead
     #[arg(long)]
     force: bool,
-    /// Cancel a removal that still waits
+    /// Cancel a pending removal
     #[arg(long, conflicts_with = "force")]
     cancel: bool,
     #[command(flatten)]
@@ -121,7 +122,7 @@ pub(super) async fn run(context: Context, args: &NodeArgs) -> Result<(), Failure
     }
 }
 
-/// The nodes, as the leader knows them.
+/// Fetches the list of nodes from the leader.
 async fn nodes(context: &mut Context) -> Result<v1::ListNodesResponse, Failure> {
     let call = |mut c: quorate_client::Connection| async move {
         c.list_nodes(v1::ListNodesRequest {}).await
@@ -199,7 +200,8 @@ async fn add(mut context: Context, args: &AddArgs) -> Result<(), Failure> {
         agent_only: !args.roles.contains(&RoleArg::Controller),
     };
     let answer = context.client.add_node(request).await?;
-    // Without a token the file holds the secret itself: see the answer's description.
+    // Without a join token, the file holds the secret itself: see the documentation of the
+    // response.
     let secret = match answer.token.is_empty() {
         true => Some(Secret::load(&args.secret_file).map_err(|problem| {
             let text = "The join file has to hold the secret, since you have shown no key, or a node \
@@ -230,7 +232,7 @@ async fn add(mut context: Context, args: &AddArgs) -> Result<(), Failure> {
     };
     let text = join.text().map_err(std::io::Error::other)?;
     write_secret(&out, &text)?;
-    // The token is for the file alone.
+    // The token goes only into the file, not into the output.
     let shown = v1::AddNodeResponse { token: String::new(), ..answer.clone() };
     output::value(context.format, &shown, || {
         let what = match answer.id {
@@ -254,14 +256,14 @@ async fn add(mut context: Context, args: &AddArgs) -> Result<(), Failure> {
     })
 }
 
-/// A file that only its owner reads, from the first moment on.
+/// Writes a file that only its owner can read, from its creation on.
 fn write_secret(path: &Path, text: &str) -> Result<(), Failure> {
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     file.write_all(text.as_bytes())?;
     Ok(file.sync_all()?)
 }
 
-/// Calls a removal off.
+/// Cancels a pending removal.
 async fn keep(mut context: Context, args: &RemoveArgs) -> Result<(), Failure> {
     let request = v1::RemoveNodeRequest {
         name: args.name.clone(),
@@ -295,7 +297,7 @@ async fn remove(mut context: Context, args: &RemoveArgs) -> Result<(), Failure> 
     loop {
         match context.client.list_nodes().await {
             Ok(nodes) if nodes.nodes.iter().all(|n| n.id != answer.id) => break,
-            // The one that goes may have led: somebody else is asked then.
+            // The removed node may have been the leader, so keep asking.
             Ok(_)
             | Err(quorate_client::Error::NoLeader(_) | quorate_client::Error::Unreachable(_)) => {}
             Err(error) => return Err(error.into()),

@@ -14,25 +14,26 @@ use crate::output::{self, Format};
 use crate::progress::Progress;
 use crate::{Context, when};
 
-/// How long the slots that clients use are waited for, and how often they are looked at. PostgreSQL
-/// copies a logical one within half a minute.
+/// Maximum wait for the target to have the replication slots that clients use. PostgreSQL
+/// synchronizes a logical slot within half a minute.
 const SLOTS_MAX: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Arguments of `hactl switchover`.
 #[derive(Debug, Args)]
 pub(super) struct SwitchoverArgs {
-    /// The new primary. Default: the best standby
+    /// The member to promote. Default: the best standby
     #[arg(long, value_name = "MEMBER")]
     to: Option<String>,
-    /// When to begin, such as 2026-11-23T02:00:00Z or +2h: within five minutes of that time, or
-    /// not at all
+    /// Start time, such as 2026-11-23T02:00:00Z or +2h. The switchover starts within five minutes
+    /// of that time or not at all
     #[arg(long, value_parser = when::moment, value_name = "TIME")]
     at: Option<u64>,
-    /// Go ahead though the new primary lacks slots that clients use: they begin anew
+    /// Proceed even if the new primary lacks replication slots that clients use. Those clients must
+    /// start over
     #[arg(long, conflicts_with = "at")]
     accept_slot_loss: bool,
-    /// Only check, and change nothing
+    /// Run the checks without changing anything
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -44,13 +45,13 @@ pub(super) struct SwitchoverArgs {
 /// Arguments of `hactl failover`.
 #[derive(Debug, Args)]
 pub(super) struct FailoverArgs {
-    /// The new primary. Default: the best member
+    /// The member to promote. Default: the best member
     #[arg(long, value_name = "MEMBER")]
     to: Option<String>,
     /// Promote even if acknowledged commits may be lost. No other check is skipped
     #[arg(long)]
     accept_data_loss: bool,
-    /// Only check, and change nothing
+    /// Run the checks without changing anything
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -106,7 +107,8 @@ pub(super) async fn switchover(mut context: Context, args: &SwitchoverArgs) -> R
     finish(context, begun, &args.wait, promoted).await
 }
 
-/// Waits until the new primary has the slots that clients use, or whatever else stands against it.
+/// Repeats the dry run while missing slots on the target are the only problem, up to a timeout.
+/// Returns the last response.
 async fn await_slots(
     context: &mut Context,
     request: &v1::SwitchoverRequest,
@@ -135,7 +137,7 @@ pub(super) fn unlogged_warning(tables: &[String]) -> String {
     }
 }
 
-/// What the new primary lacks, as the end of a sentence.
+/// Returns a sentence suffix that lists the slots missing on the target; empty if there are none.
 fn without_slots(checked: &v1::SwitchoverResponse) -> String {
     match checked.lacked_slots.as_slice() {
         [] => String::new(),
@@ -184,7 +186,7 @@ pub(super) async fn failover(mut context: Context, args: &FailoverArgs) -> Resul
     finish(context, begun, &args.wait, promoted).await
 }
 
-/// How an operation that made a new primary ended.
+/// Formats the result of a completed switchover or failover.
 fn promoted(ended: &v1::Operation) -> String {
     let took = ended.ended_unix_ms.saturating_sub(ended.started_unix_ms);
     format!("done: {} is primary, after {took} ms", ended.primary)
@@ -197,7 +199,7 @@ fn promoted_one(target: &str) -> String {
     }
 }
 
-/// Says what a dry run found.
+/// Prints the result of a dry run, with `would` describing the effect. Fails if a check failed.
 pub(super) fn report<T: serde::Serialize>(
     format: Format,
     answer: &T,
@@ -217,7 +219,7 @@ pub(super) fn report<T: serde::Serialize>(
     if problems.is_empty() { Ok(()) } else { Err(Failure::Said(REFUSED)) }
 }
 
-/// Says what a dry run found of what has no target.
+/// Prints the result of a dry run of an operation that has no target. Fails if a check failed.
 pub(super) fn report_checks<T: serde::Serialize>(
     format: Format,
     answer: &T,
@@ -246,7 +248,8 @@ pub(super) fn refuse_on(problems: &[v1::Check]) -> Result<(), Failure> {
     }
 }
 
-/// Who asks, for the history: user and host, cut to what a request may hold.
+/// Returns `user@host` for the event history, reduced to the characters and length that a request
+/// allows.
 pub(super) fn requested_by() -> String {
     let uid = nix::unistd::getuid();
     let user = nix::unistd::User::from_uid(uid).ok().flatten();

@@ -1,4 +1,4 @@
-//! `hactl operation`: what was asked for, how far it is, and how it ended.
+//! `hactl operation`: lists, shows, waits for and cancels operations.
 
 use clap::{Args, Subcommand};
 use quorate_pb::{text, v1};
@@ -19,27 +19,27 @@ pub(super) struct OperationArgs {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// List what is under way and what is scheduled
+    /// List running and scheduled operations
     List {
-        /// Also those that have ended: the latest fifty
+        /// Include the last fifty finished operations
         #[arg(short, long)]
         all: bool,
     },
     /// Show one operation
     Show {
-        /// Its number. Default: the latest
+        /// The operation ID. Default: the latest
         #[arg(value_name = "ID", default_value_t = 0, hide_default_value = true)]
         id: u64,
     },
-    /// Wait until one has ended
+    /// Wait for an operation to finish
     Wait {
-        /// Its number
+        /// The operation ID
         #[arg(value_name = "ID")]
         id: u64,
     },
-    /// Cancel one that is scheduled, a job of a standby, or a rolling restart
+    /// Cancel a scheduled operation, a job on a standby, or a rolling restart
     Cancel {
-        /// Its number
+        /// The operation ID
         #[arg(value_name = "ID")]
         id: u64,
     },
@@ -89,7 +89,7 @@ pub(super) async fn run(mut context: Context, args: &OperationArgs) -> Result<()
     }
 }
 
-/// What an operation does, in a few words: `switchover to b`.
+/// Returns a short description of an operation, such as `switchover to b`.
 pub(super) fn what(operation: &v1::Operation) -> String {
     let name = |kind: i32| text::of::<v1::OperationKind>(kind);
     let mut out = match operation.later() {
@@ -105,7 +105,7 @@ pub(super) fn what(operation: &v1::Operation) -> String {
     out
 }
 
-/// How far it is, or how it ended.
+/// Returns the progress of a running operation, or the result of a finished one.
 fn result(operation: &v1::Operation) -> String {
     match operation.state() {
         v1::OperationState::Done if operation.primary.is_empty() => String::new(),
@@ -115,7 +115,7 @@ fn result(operation: &v1::Operation) -> String {
     }
 }
 
-/// One line about one operation.
+/// Formats an operation as one line.
 pub(super) fn one(operation: &v1::Operation) -> String {
     let state = text::of::<v1::OperationState>(operation.state);
     let mut out = format!("operation {}: {}, {state}", operation.id, what(operation));

@@ -1,4 +1,4 @@
-//! Forms of output, and how numbers and times are written for people.
+//! Output formats, terminal detection, and formatting of sizes, durations and timestamps.
 
 use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
@@ -10,21 +10,20 @@ use serde::Serialize;
 
 use crate::failure::Failure;
 
-/// Form of the output.
+/// Output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Format {
-    /// For people.
+    /// Human-readable text.
     Table,
-    /// For programs.
+    /// Machine-readable JSON.
     Json,
-    /// For programs and people.
+    /// YAML, readable by both programs and people.
     Yaml,
-    /// For `config show`; elsewhere the same as for people.
+    /// TOML for `config show`; other commands print human-readable text.
     Toml,
 }
 
 impl Format {
-    /// Whether a person reads it.
     pub(super) fn is_for_people(self) -> bool {
         matches!(self, Self::Table | Self::Toml)
     }
@@ -37,12 +36,12 @@ pub(super) fn line(text: impl AsRef<str>) -> Result<(), Failure> {
     Ok(out.flush()?)
 }
 
-/// Tells the operator something beside the output, on standard error.
+/// Writes a message for the operator to standard error.
 pub(super) fn note(text: &str) -> Result<(), Failure> {
     Ok(writeln!(io::stderr(), "{text}")?)
 }
 
-/// Writes `value` in `format`, which for [`Format::Table`] is what `table` makes.
+/// Prints `value` in `format`. Calls `table` to produce the human-readable form.
 pub(super) fn value<T: Serialize>(
     format: Format,
     value: &T,
@@ -55,7 +54,7 @@ pub(super) fn value<T: Serialize>(
     }
 }
 
-/// The same for one of many values: JSON in one line each, YAML as one document each.
+/// Prints one value of a stream: one line of JSON, one YAML document, or the result of `text`.
 pub(super) fn item<T: Serialize>(
     format: Format,
     one: &T,
@@ -71,7 +70,7 @@ pub(super) fn item<T: Serialize>(
     }
 }
 
-/// When colours are used.
+/// When to use colors.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub(super) enum Colour {
     /// On a terminal, where NO_COLOR is not set and TERM is not `dumb`.
@@ -83,15 +82,14 @@ pub(super) enum Colour {
     Never,
 }
 
-/// What the command line said about colours; set once, before anything is printed.
+/// Color mode from the command line. Set once, before anything is printed.
 static COLOUR: OnceLock<Colour> = OnceLock::new();
 
-/// Remembers what the command line said about colours.
 pub(super) fn set_colours(when: Colour) {
     let _ = COLOUR.set(when);
 }
 
-/// Whether colours may be used on standard output.
+/// Checks whether colors may be used on standard output.
 pub(super) fn colours() -> bool {
     match COLOUR.get().copied().unwrap_or_default() {
         Colour::Always => true,
@@ -103,24 +101,25 @@ pub(super) fn colours() -> bool {
     }
 }
 
-/// Whether standard output is a terminal that can be drawn on again.
+/// Checks whether standard output is a terminal that can be redrawn.
 pub(super) fn on_screen() -> bool {
     io::stdout().is_terminal() && can_move()
 }
 
-/// Whether the terminal, if there is one, understands escape sequences.
+/// Checks whether the terminal, if any, supports escape sequences.
 pub(super) fn can_move() -> bool {
     std::env::var_os("TERM").is_none_or(|t| t != "dumb")
 }
 
-/// Characters in a line of the terminal that `to` is; `None` where it is none, or does not know.
+/// Returns the terminal width in columns, or `None` if `to` is not a terminal or its width is
+/// unknown.
 pub(super) fn width(to: &impl AsFd) -> Option<usize> {
     let (terminal_size::Width(columns), _) = terminal_size::terminal_size_of(to)?;
     (columns > 0).then_some(usize::from(columns))
 }
 
-/// Breaks lines that are wider than the terminal between words, and indents what follows. A word
-/// that is wider by itself stays whole, so that it can be copied.
+/// Wraps lines wider than the terminal at word boundaries and indents the continuation lines. A
+/// word wider than the terminal is not split, so that it can be copied.
 pub(super) fn folded(text: &str, width: Option<usize>) -> String {
     let Some(width) = width else { return text.to_owned() };
     let mut out = String::with_capacity(text.len());
@@ -151,7 +150,7 @@ pub(super) fn folded(text: &str, width: Option<usize>) -> String {
     out
 }
 
-/// Characters that take room: all but those of escape sequences.
+/// Counts the characters outside escape sequences.
 fn visible(text: &str) -> usize {
     let (mut count, mut escape) = (0, false);
     for c in text.chars() {
@@ -164,7 +163,7 @@ fn visible(text: &str) -> usize {
     count
 }
 
-/// Bytes with a unit: `0 B`, `16.0 MiB`.
+/// Formats a size in bytes: `0 B`, `16.0 MiB`.
 pub(super) fn bytes(n: u64) -> String {
     const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
     if n < 1024 {
@@ -182,7 +181,7 @@ pub(super) fn bytes(n: u64) -> String {
     format!("{value:.1} {unit}")
 }
 
-/// A length of time: `0.2 s`, `12 s`, `3 min`, `5 h`, `2 d`.
+/// Formats a duration: `0.2 s`, `12 s`, `3 min`, `5 h`, `2 d`.
 pub(super) fn age(ms: u64) -> String {
     match ms {
         0..10_000 => format!("{:.1} s", ms as f64 / 1000.0),
@@ -193,7 +192,7 @@ pub(super) fn age(ms: u64) -> String {
     }
 }
 
-/// A wall-clock time in UTC: `2026-11-22 01:45:07.250Z`.
+/// Formats a timestamp in UTC: `2026-11-22 01:45:07.250Z`.
 pub(super) fn time(unix_ms: u64) -> String {
     let (days, of_day) = (unix_ms / 86_400_000, unix_ms % 86_400_000);
     let (year, month, day) = calendar::date(days);

@@ -1,12 +1,12 @@
-//! What a person sees while something goes on.
+//! Progress display for long-running commands.
 //!
-//! On a terminal it is one line that is rewritten, with the time that has passed; elsewhere it is
-//! one line for each change, so that a log of it can be read. It goes to standard error, and is
-//! left out where the output is for programs.
+//! On a terminal, one line with the elapsed time is redrawn in place. Otherwise each change is
+//! printed on its own line, so that a log of it stays readable. Progress goes to standard error and
+//! is omitted for machine-readable formats.
 //!
-//! A verb that starts an operation calls [`crate::follow::finish`], which does all of this. A verb
-//! that waits for something else makes a [`Progress`], calls [`Progress::show`] whenever it knows
-//! more, and drops it before it prints its result.
+//! A command that starts an operation calls [`super::follow::finish`], which handles progress. A
+//! command that waits for anything else creates a [`Progress`], calls [`Progress::show`] on each
+//! update, and drops it before printing its result.
 
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Write};
@@ -16,35 +16,34 @@ use tokio::time::Instant;
 
 use crate::output::{self, Format};
 
-/// After how long a line is written again that was written before.
+/// Minimum time before the same line is printed again.
 const AGAIN: Duration = Duration::from_secs(60);
 
-/// How it is shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Form {
-    /// Not at all.
+    /// No output.
     Quiet,
-    /// A line for each change.
+    /// One line per change.
     Lines,
-    /// One line of so many characters at most, rewritten.
+    /// One line of at most this many characters, redrawn in place.
     Rewritten(usize),
 }
 
-/// A line about what goes on.
+/// A progress indicator.
 #[derive(Debug)]
 pub(super) struct Progress<W: Write = io::Stderr> {
     to: W,
     form: Form,
     text: String,
-    /// Lines that were written, and when: what comes and goes is not said each time.
+    /// Recently printed lines and their times, so that a flapping state is not printed each time.
     said: BTreeMap<String, Instant>,
     began: Instant,
-    /// Something is on the line that has to be taken away.
+    /// Whether the terminal line holds text that must be cleared.
     drawn: bool,
 }
 
 impl Progress {
-    /// One on standard error, as it fits the form of the output.
+    /// Creates an indicator on standard error, in the style that suits the output format.
     pub(super) fn new(format: Format) -> Self {
         let terminal = io::stderr().is_terminal() && output::can_move();
         let form = match format {
@@ -64,8 +63,8 @@ impl<W: Write> Progress<W> {
         Self { to, form, text, said, began: Instant::now(), drawn: false }
     }
 
-    /// Shows what goes on now. To call it again with the same text moves the clock on a terminal,
-    /// and does nothing elsewhere. That it cannot be shown is no reason to end: nothing is returned.
+    /// Shows the current state. Repeating the same text updates the elapsed time on a terminal and
+    /// does nothing elsewhere. Write errors are ignored, because they must not abort the command.
     pub(super) fn show(&mut self, text: &str) {
         let changed = self.text != text;
         if changed {
@@ -80,21 +79,21 @@ impl<W: Write> Progress<W> {
         };
     }
 
-    /// Whether a line was not written lately; it counts as written from now on.
+    /// Records `text` as printed. Returns true unless it was printed recently.
     fn is_news(&mut self, text: &str) -> bool {
         let now = Instant::now();
         self.said.retain(|_, at| now.duration_since(*at) < AGAIN);
         self.said.insert(text.to_owned(), now).is_none()
     }
 
-    /// Moves the clock.
+    /// Updates the elapsed time.
     pub(super) fn tick(&mut self) {
         if let (Form::Rewritten(width), false) = (self.form, self.text.is_empty()) {
             let _ = self.draw(width);
         }
     }
 
-    /// Takes the line away, so that something else can be printed.
+    /// Erases the line so that something else can be printed.
     pub(super) fn clear(&mut self) {
         if std::mem::take(&mut self.drawn) {
             let _ = write!(self.to, "\r\x1b[K").and_then(|()| self.to.flush());
@@ -103,7 +102,7 @@ impl<W: Write> Progress<W> {
 
     fn draw(&mut self, width: usize) -> io::Result<()> {
         let clock = format!(" {:.1} s", self.began.elapsed().as_secs_f64());
-        // The last column stays free: some terminals go on to the next line otherwise.
+        // Leave the last column empty, because some terminals wrap otherwise.
         let room = width.saturating_sub(clock.len() + 1);
         let mut text = self.text.clone();
         if text.chars().count() > room {

@@ -201,7 +201,7 @@ pub(super) async fn run(mut context: Context, args: &ProxyArgs) -> Result<(), Fa
     }
 }
 
-/// What is incomplete about the results, each with its exit code.
+/// Returns an exit code and a message for each incomplete result.
 fn problems(command: &v1::ProxyCommand, results: &[v1::ProxyResult]) -> Vec<(u8, String)> {
     let (action, database) = (command.action(), &command.database);
     let mut problems = Vec::new();

@@ -48,7 +48,7 @@ const SERVERS: [Column; 10] = [
     Column::new("REASON").prose().spare(4),
 ];
 
-/// One line for each proxy that has executed a command, and a table of the rows that they returned.
+/// Renders a table of the returned rows and one summary line per proxy that executed the command.
 pub(super) fn render_results(
     command: &v1::ProxyCommand,
     results: &[v1::ProxyResult],

@@ -1,7 +1,7 @@
-//! `hactl ps`: the processes of this host's PostgreSQL trees.
+//! `hactl ps`: lists the PostgreSQL process trees on this host.
 //!
-//! PostgreSQL runs in a PID namespace of its own, so that the numbers in its log, in
-//! `postmaster.pid` and in `pg_stat_activity` are not those that this host knows. This lists both.
+//! PostgreSQL runs in its own PID namespace, so the PIDs in its server log, in `postmaster.pid` and
+//! in `pg_stat_activity` differ from those on the host. This command lists both.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,24 +15,23 @@ use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::table::{Column, Screen, Text, render};
 
-/// Where the packages put hanode's configuration.
+/// Path of hanode's configuration file as installed by the packages.
 pub(super) const CONFIG: &str = "/etc/quorate/hanode.toml";
-/// How the run directory of a member's guard ends, see `Config::guard_dir`.
+/// Extension of a guard's run directory; see `Config::guard_dir`.
 const GUARD: &str = "guard";
 
 /// Arguments of `hactl ps`.
 #[derive(Debug, Args)]
 pub(super) struct PsArgs {
-    /// hanode's configuration on this node
+    /// hanode's configuration file on this node
     #[arg(long, value_name = "FILE", default_value = CONFIG, conflicts_with = "run_dirs")]
     config: PathBuf,
-    /// A run directory instead, of the node (`node.run_dir`) or of one member. May be given more
-    /// than once
+    /// Use a run directory instead, of the node (`node.run_dir`) or of one member. May be repeated
     #[arg(long = "run-dir", value_name = "DIR")]
     run_dirs: Vec<PathBuf>,
 }
 
-/// What is needed of `guard.json`, which the guard writes.
+/// The required fields of `guard.json`, which the guard writes.
 #[derive(Debug, Deserialize)]
 struct Record {
     guard_pid: i32,
@@ -41,22 +40,21 @@ struct Record {
     init_starttime: Option<u64>,
 }
 
-/// One process.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct Process {
     run_dir: PathBuf,
-    /// Number on this host.
+    /// PID on the host.
     pid: i32,
-    /// Number in the namespace; absent outside of it.
+    /// PID in the namespace; `None` for a process outside it.
     inner_pid: Option<i32>,
-    /// Number of the parent on this host.
+    /// Parent PID on the host.
     parent: i32,
-    /// One letter, as in `ps` (proc(5)): D cannot be interrupted, T is stopped, Z is dead.
+    /// State letter as in `ps` (proc(5)): D is uninterruptible, T is stopped, Z is a zombie.
     state: char,
     command: String,
 }
 
-/// What `/proc/PID/stat` says.
+/// Fields of `/proc/PID/stat`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Stat {
     state: char,
@@ -93,7 +91,7 @@ pub(super) fn run(args: &PsArgs, format: Format) -> Result<(), Failure> {
     output::value(format, &all, || table)
 }
 
-/// The run directories of the members that a configuration names.
+/// Returns the guard directories of the members in a configuration file.
 fn configured(file: &Path) -> Result<Vec<PathBuf>, Failure> {
     let config = Config::load(file).map_err(|error| {
         Failure::Usage(format!(
@@ -107,8 +105,8 @@ fn configured(file: &Path) -> Result<Vec<PathBuf>, Failure> {
     Ok(config.members.iter().map(|member| config.guard_dir(member)).collect())
 }
 
-/// The run directories of guards that a directory stands for. One that holds none is the wrong one:
-/// to say that nothing runs there would have somebody start a second server.
+/// Resolves a run directory to guard directories. Finding none is an error: reporting that nothing
+/// runs in a wrong directory could lead the operator to start a second server.
 fn guards(dir: &Path) -> Result<Vec<PathBuf>, Failure> {
     let is_guard = |path: &Path| path.extension().is_some_and(|e| e == GUARD);
     if is_guard(dir) || dir.join("guard.json").exists() {
@@ -147,8 +145,8 @@ fn row(p: &Process) -> Vec<Text> {
     ]
 }
 
-/// The guard of a run directory, its init, and all that descends from it. Without a guard.json, as
-/// after a restart of the machine, or after its processes ended, nothing.
+/// Returns the guard of a run directory, its init process, and all descendants of init. The result
+/// is empty if `guard.json` is missing, as after a reboot, or if the processes have exited.
 fn tree(run_dir: &Path) -> Result<Vec<Process>, Failure> {
     let path = run_dir.join("guard.json");
     let failed = |e: &dyn std::fmt::Display, hint| {
@@ -163,7 +161,7 @@ fn tree(run_dir: &Path) -> Result<Vec<Process>, Failure> {
         .map_err(|e| failed(&e, "it is not written by this version of hanode"))?;
 
     let stats = all_stats()?;
-    // A number may belong to another process by now: the start time tells them apart.
+    // A PID may have been reused, so compare the start time too.
     let same = |pid: i32, start: u64| stats.get(&pid).is_some_and(|s| s.starttime == start);
     let mut pids = Vec::new();
     if same(record.guard_pid, record.guard_starttime) {
@@ -190,14 +188,14 @@ fn tree(run_dir: &Path) -> Result<Vec<Process>, Failure> {
     Ok(pids.iter().filter_map(process).collect())
 }
 
-/// `root` and all that descends from it, parents first, by number.
+/// Returns `root` and its descendants, parents first, siblings in PID order.
 fn descendants(root: i32, stats: &BTreeMap<i32, Stat>) -> Vec<i32> {
     let mut out = vec![root];
     let mut next = 0;
     while let Some(parent) = out.get(next).copied() {
         next += 1;
         for (pid, stat) in stats {
-            // A list that is read while processes come and go may hold a circle.
+            // `/proc` is not read atomically, so the parent links may contain a cycle.
             if stat.parent == parent && !out.contains(pid) {
                 out.push(*pid);
             }
@@ -211,7 +209,7 @@ fn all_stats() -> io::Result<BTreeMap<i32, Stat>> {
     for entry in fs::read_dir("/proc")? {
         let name = entry?.file_name();
         let Some(pid) = name.to_str().and_then(|n| n.parse::<i32>().ok()) else { continue };
-        // A process that ended meanwhile is no error.
+        // The process may have exited since the directory was listed.
         let Ok(text) = fs::read_to_string(format!("/proc/{pid}/stat")) else { continue };
         if let Some(stat) = parse_stat(&text) {
             stats.insert(pid, stat);
@@ -220,18 +218,19 @@ fn all_stats() -> io::Result<BTreeMap<i32, Stat>> {
     Ok(stats)
 }
 
-/// `PID (NAME) STATE PARENT ...`, see proc(5). The name may hold anything, also `)`.
+/// Parses `PID (NAME) STATE PARENT ...`; see proc(5). The name may contain any character, including
+/// `)`.
 fn parse_stat(text: &str) -> Option<Stat> {
     let (_, rest) = text.rsplit_once(") ")?;
     let mut fields = rest.split_ascii_whitespace();
     let state = fields.next()?.chars().next()?;
     let parent = fields.next()?.parse().ok()?;
-    // Field 22 of all, and state is field 3.
+    // The start time is field 22, and the state is field 3.
     let starttime = fields.nth(17)?.parse().ok()?;
     Some(Stat { state, parent, starttime })
 }
 
-/// The number in the innermost namespace, where there is more than one.
+/// Returns the PID in the innermost namespace, or `None` if the process is not in a nested one.
 fn inner_pid(pid: i32) -> Option<i32> {
     let text = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     parse_inner_pid(&text)
@@ -252,7 +251,7 @@ fn command(pid: i32) -> String {
         return format!("[{}]", name.trim());
     }
     let words: Vec<_> = words.into_iter().map(String::from_utf8_lossy).collect();
-    // Titles of processes may hold anything: nothing that moves the cursor reaches the terminal.
+    // A process title is arbitrary text. Keep control characters away from the terminal.
     words.join(" ").chars().map(|c| if c.is_control() { '?' } else { c }).collect()
 }
 

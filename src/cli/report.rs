@@ -1,4 +1,5 @@
-//! `hactl report`: everything that an incident needs, from all nodes that answer, in one archive.
+//! `hactl report`: collects the data needed to analyze an incident from all reachable nodes into
+//! one archive.
 
 mod archive;
 mod gather;
@@ -17,25 +18,27 @@ use crate::output::{self, bytes, time};
 use crate::when::{When, when};
 use archive::Archive;
 
-/// How far logs go back where nothing else is asked for.
+/// Default period of logs to include.
 const SINCE_MS: u64 = 3_600_000;
 
 /// Arguments of `hactl report`.
 #[derive(Debug, Args)]
 pub(super) struct ReportArgs {
-    /// The archive; it must not exist. Default: a name with the time, in this directory
+    /// The archive to create; it must not exist. Default: a timestamped name in the current
+    /// directory
     #[arg(value_name = "FILE")]
     file: Option<PathBuf>,
-    /// Logs from this time on: 15m, 2h or 1d ago, or a date and time (UTC unless it has a zone). Default: 1h
+    /// Include logs since this time: 15m, 2h or 1d ago, or a date and time (UTC unless it has a
+    /// zone). Default: 1h
     #[arg(long, value_name = "TIME", value_parser = when, allow_hyphen_values = true)]
     since: Option<When>,
-    /// Keep statements and data of users in PostgreSQL's logs. They can hold what nobody else may
-    /// read
+    /// Keep SQL statements and user data in PostgreSQL's logs. They can contain confidential
+    /// information
     #[arg(long)]
     statements: bool,
 }
 
-/// What is printed.
+/// The output of the command.
 #[derive(Debug, Serialize)]
 struct Written<'a> {
     file: String,
@@ -70,7 +73,7 @@ pub(super) async fn run(context: Context, args: &ReportArgs) -> Result<(), Failu
     })
 }
 
-/// `20261122-014507`, in UTC.
+/// Formats a UTC timestamp for a file name: `20261122-014507`.
 fn stamp(unix_ms: u64) -> String {
     let time = time(unix_ms);
     let digits: String = time.chars().filter(char::is_ascii_digit).collect();

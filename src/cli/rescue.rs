@@ -1,6 +1,6 @@
-//! `hactl recover` and `hactl retire`: a control plane whose majority is lost.
+//! `hactl recover` and `hactl retire`: recovery of a control plane that has lost its majority.
 //!
-//! Both work on the files of one node whose `hanode` is stopped, and ask nobody.
+//! Both work offline on the files of one node whose `hanode` is stopped.
 
 use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
 use std::path::PathBuf;
@@ -17,23 +17,23 @@ use crate::failure::Failure;
 use crate::operate::requested_by;
 use crate::output::{self, Format, time};
 
-/// What is said of the other controllers.
+/// The operator's statements about the other controllers.
 #[derive(Debug, Args)]
 pub(super) struct Others {
-    /// A receipt of `hactl retire` on another controller. Once for each
+    /// A receipt from `hactl retire` on another controller. Repeat for each
     #[arg(long = "receipt", value_name = "FILE")]
     receipts: Vec<PathBuf>,
-    /// A node whose machine is off FOR EVER: its hanode never runs again. Once for each
+    /// A node whose machine is PERMANENTLY off: its hanode will never run again. Repeat for each
     #[arg(long = "lost", value_name = "NODE")]
     lost: Vec<String>,
-    /// You state that there are NO members but those that are shown: none joined later. Without this,
-    /// and if the state may be old, nobody is promoted until you accept data loss
+    /// Assert that there are NO members other than those shown: none joined later. Without this, if
+    /// the state may be outdated, no member is promoted until you accept data loss
     #[arg(long)]
     members_complete: bool,
-    /// Only say what would be done
+    /// Show what would be done without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask: you mean the statements above
+    /// Confirm the statements above without a prompt
     #[arg(long, short)]
     yes: bool,
 }
@@ -41,7 +41,7 @@ pub(super) struct Others {
 /// Arguments of `hactl recover`.
 #[derive(Debug, Args)]
 pub(super) struct RecoverArgs {
-    /// The data_dir of this node, as in its configuration; its hanode is stopped
+    /// This node's data_dir, as in its configuration. Stop hanode first
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
     #[command(flatten)]
@@ -51,25 +51,25 @@ pub(super) struct RecoverArgs {
 /// Arguments of `hactl retire`.
 #[derive(Debug, Args)]
 pub(super) struct RetireArgs {
-    /// The data_dir of this node, as in its configuration; its hanode is stopped
+    /// This node's data_dir, as in its configuration. Stop hanode first
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// The node on which you will run `hactl recover`. The receipt is good for no other
+    /// The node on which you will run `hactl recover`. The receipt is valid only there
     #[arg(long = "for", value_name = "NODE")]
     beneficiary: String,
-    /// Only say where this node's log ends
+    /// Only show where this node's Raft log ends
     #[arg(long)]
     dry_run: bool,
-    /// The file for the receipt. Default: it is printed
+    /// Write the receipt to this file. Default: standard output
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long, short)]
     yes: bool,
 }
 
 impl Others {
-    /// The statement, with the receipts read.
+    /// Reads the receipts and builds the operator's statement.
     pub(super) fn statement(&self) -> Result<Statement, Failure> {
         let mut receipts = Vec::new();
         for path in &self.receipts {
@@ -87,8 +87,7 @@ impl Others {
         Ok(Statement { receipts, lost, members_complete, by: requested_by(), at })
     }
 
-    /// Shows what will be done, and asks for it where that is needed. `false` where it is only
-    /// shown.
+    /// Shows the plan and asks for confirmation if needed. Returns `false` for a dry run.
     pub(super) fn agreed(&self, format: Format, plan: &Plan, note: &str) -> Result<bool, Failure> {
         if self.dry_run {
             output::value(format, &plan.recovery, || format!("{}{note}", describe(plan)))?;
@@ -113,7 +112,7 @@ pub(super) fn recover(args: &RecoverArgs, format: Format) -> Result<(), Failure>
     if !args.others.agreed(format, &plan, "")? {
         return Ok(());
     }
-    // What was there stays readable, and cannot be run.
+    // Keep the previous state as a snapshot, which can be inspected but not run.
     let generation = plan.recovery.generation;
     let kept = args.data_dir.join(format!("before-generation-{generation}.snapshot"));
     let saved = saved_of(&contents, statement.at);
@@ -174,7 +173,7 @@ pub(super) fn retire(args: &RetireArgs, format: Format) -> Result<(), Failure> {
     }
 }
 
-/// A store's contents as a snapshot.
+/// Converts the contents of a Raft store to a snapshot.
 pub(super) fn saved_of(contents: &offline::Contents, at: quorate_types::WallMillis) -> Saved {
     let voters = contents.voters.iter().flatten();
     let controller = |id: &u64| {
@@ -197,7 +196,7 @@ pub(super) fn saved_of(contents: &offline::Contents, at: quorate_types::WallMill
     }
 }
 
-/// What a plan does, for a person.
+/// Describes a recovery plan for the operator.
 fn describe(plan: &Plan) -> String {
     let Plan { recovery, beginning } = plan;
     let names = |names: &[String]| match names {
@@ -262,7 +261,7 @@ fn describe(plan: &Plan) -> String {
     out
 }
 
-/// Asks for a word that nobody types by mistake.
+/// Requires the operator to type `word`, which rules out an accidental confirmation.
 fn typed(what: &str, word: &str) -> Result<(), Failure> {
     if !io::stdin().is_terminal() {
         let message = "standard input is not a terminal, so nobody can be asked: give --yes";
@@ -278,18 +277,18 @@ fn typed(what: &str, word: &str) -> Result<(), Failure> {
     }
 }
 
-/// A refusal with its rule.
+/// Converts a refusal to a failure that names its rule.
 pub(super) fn refused(refusal: &Refusal) -> Failure {
     let rule = refusal.rule();
     Failure::refused(format!("{refusal} (rule {})", rule.name), rule.hint)
 }
 
-/// A failure that says it all.
+/// Converts an error to a failure without a hint.
 pub(super) fn failed(error: &dyn std::error::Error) -> Failure {
     Failure::refused(error.to_string(), "")
 }
 
-/// What stands against a data directory.
+/// Converts an error from opening a data directory to a failure with a hint.
 pub(super) fn place_failed(error: &PlaceError) -> Failure {
     if let PlaceError::User { owner, .. } = error {
         let arguments: Vec<String> = std::env::args().collect();

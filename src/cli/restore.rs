@@ -1,4 +1,4 @@
-//! `hactl restore`: a data directory as the cluster was at some moment, on this machine.
+//! `hactl restore`: point-in-time recovery (PITR) into a data directory on this machine.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -28,19 +28,20 @@ use crate::in_place::InPlaceArgs;
 use crate::output::{self, Format};
 use crate::when;
 
-/// Longest wait for the control plane, which a restore can do without.
+/// Timeout for the control plane, which a restore does not require.
 const ANSWER: Duration = Duration::from_secs(10);
 
 const NO_LOG: &str = "there is no WAL that leads there";
 const IDLE_HINT: &str = "an idle cluster archives its WAL every 10 minutes: omit the target to restore every archived \
                          commit, or run SELECT pg_switch_wal() on the primary and try again";
-/// Timelines that are skipped if the repository cannot say which one is free.
+/// Number of timelines to skip if the repository cannot say which one is free.
 const TIMELINES_SKIPPED: u32 = 8;
 
 /// Arguments of `hactl restore`.
 #[derive(Debug, Args)]
 pub(super) struct RestoreArgs {
-    /// The data directory: a new one, an empty one, or an old one of the same cluster, of which what fits is kept
+    /// The data directory: new, empty, or an old one of the same cluster, whose matching data is
+    /// reused
     #[arg(
         long,
         value_name = "DIR",
@@ -48,37 +49,39 @@ pub(super) struct RestoreArgs {
         conflicts_with = "in_place"
     )]
     into: Option<PathBuf>,
-    /// Where tablespaces go, each into a directory with its number. Default: where they were
+    /// Parent directory for tablespaces, each in a subdirectory named by its OID. Default: their
+    /// original locations
     #[arg(long, value_name = "DIR", conflicts_with = "in_place")]
     tablespaces: Option<PathBuf>,
     #[command(flatten)]
     pub(super) in_place: InPlaceArgs,
     #[command(flatten)]
     pub(super) target: Aim,
-    /// Stop just before the target instead of just behind it
+    /// Stop just before the target instead of just after it
     #[arg(long, requires = "aim")]
     pub(super) before: bool,
-    /// What to do at the target. Default: promote
+    /// Action at the recovery target. Default: promote
     #[arg(long, value_name = "ACTION", conflicts_with = "in_place")]
     target_action: Option<TargetAction>,
     #[command(flatten)]
     pub(super) set: SetArgs,
-    /// The timeline (epoch) to follow, where it is not the newest
+    /// The timeline (epoch) to follow. Default: the newest
     #[arg(long, value_name = "NUMBER")]
     pub(super) timeline: Option<u32>,
-    /// The base backup to begin with, as `hactl backup list` names it. Default: the nearest good one
+    /// The base backup to start from, as named by `hactl backup list`. Default: the nearest good
+    /// one
     #[arg(long, value_name = "BACKUP")]
     backup: Option<String>,
-    /// Only say which backup would be taken, and what can be reached
+    /// Only show which backup would be used and which range is recoverable
     #[arg(long)]
     pub(super) dry_run: bool,
     /// The user that PostgreSQL runs as. Default: `run_as` of the node, else postgres
     #[arg(long, value_name = "USER")]
     run_as: Option<String>,
-    /// PostgreSQL's programs, where they are not found
+    /// Directory of the PostgreSQL binaries, if they are not found automatically
     #[arg(long, value_name = "DIR")]
     pub(super) bin_dir: Option<PathBuf>,
-    /// The system identifier, where several clusters had this name
+    /// The system identifier, if several clusters had this name
     #[arg(long, value_name = "NUMBER")]
     pub(super) system: Option<String>,
     #[command(flatten)]
@@ -99,7 +102,7 @@ impl SetArgs {
     }
 }
 
-/// What happens at the recovery target.
+/// The action taken at the recovery target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum TargetAction {
     /// End recovery: the server accepts writes
@@ -108,17 +111,17 @@ enum TargetAction {
     Pause,
 }
 
-/// How far; without any of these, to the end of the log.
+/// The recovery target. Without one, all WAL is replayed.
 #[derive(Debug, Args)]
 #[group(id = "aim", multiple = false)]
 pub(super) struct Aim {
     /// A point in time, such as "2026-12-01 12:00:00.123456+01", 2026-12-01T11:00:00Z or -10m
     #[arg(long, value_name = "TIME", value_parser = when::precise, allow_hyphen_values = true)]
     time: Option<when::Micros>,
-    /// A position in the log, such as 0/3000148
+    /// An LSN, such as 0/3000148
     #[arg(long, value_name = "LSN")]
     lsn: Option<Lsn>,
-    /// A restore point that pg_create_restore_point() made
+    /// A restore point created by pg_create_restore_point()
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
     /// A top-level transaction ID, not that of a subtransaction
@@ -135,7 +138,7 @@ impl Aim {
     }
 }
 
-/// What was restored, or would be.
+/// The output of a restore or its dry run.
 #[derive(Debug, Serialize)]
 struct Restored {
     cluster: String,
@@ -196,10 +199,10 @@ pub(super) enum Finish {
     Member,
 }
 
-/// Where a restore goes, and as what.
+/// The destination of a restore and the state in which it is left.
 pub(super) struct Destination {
     pub(super) data: PathBuf,
-    /// What of it lies elsewhere, if not where it was.
+    /// New locations of `pg_wal` and tablespaces, if they differ from the original ones.
     pub(super) elsewhere: Elsewhere,
     pub(super) user: OsUser,
     pub(super) bin_dir: Option<PathBuf>,
@@ -282,7 +285,7 @@ pub(super) async fn run(
     output::value(format, &restored, || text)
 }
 
-/// Which of the clusters is meant.
+/// Selects one cluster in the repositories. Returns its name and system identifier.
 pub(super) async fn wanted(
     known: &Known,
     cluster: Option<&str>,
@@ -302,7 +305,7 @@ pub(super) async fn wanted(
     }
 }
 
-/// What the newest log reaches.
+/// Returns the WAL range covered by the newest archived timeline.
 pub(super) async fn reach(place: &Place) -> Result<Reach, Failure> {
     place.reach().await.map_err(failed)?.ok_or_else(|| failed(NO_LOG))
 }
@@ -367,7 +370,8 @@ impl Chosen {
     }
 }
 
-/// Until when the sites have everything, as `hactl status` says on this node.
+/// Returns the time up to which all WAL is archived, according to the cluster status seen from this
+/// node.
 async fn sent_until(known: &Known, (cluster, system): (&str, &str)) -> Option<WallMillis> {
     let endpoints = quorate_backup::daemon::endpoints(known.node.as_ref()?);
     let status = Client::new(&endpoints, ANSWER).ok()?.status(cluster).await.ok()?;
@@ -375,8 +379,8 @@ async fn sent_until(known: &Known, (cluster, system): (&str, &str)) -> Option<Wa
     cluster.backups.as_ref()?.until_unix_ms.map(WallMillis)
 }
 
-/// Has a restored server take a timeline that the sites do not know, and their owner does not reach soon: a cluster that
-/// is made of it can go on with them.
+/// Makes the restored server choose a timeline that the repositories do not have and their owner
+/// will not reach soon. A cluster created from the server can then keep using them.
 async fn leave_timelines(order: &Order<'_>, place: &Place) -> Result<(), Failure> {
     let newest = log::timelines(&place.sites).await.map_err(failed)?.pop_last();
     let newest = newest.unwrap_or(order.timeline).0;
@@ -478,7 +482,7 @@ pub(super) async fn fill(
     let first = backup.start.min(control.redo).0 / control.segment_bytes;
     let all = reach.to.0.div_ceil(control.segment_bytes).saturating_sub(first);
     let how_far = || {
-        // The cluster may archive more meanwhile.
+        // The cluster may archive more WAL in the meantime.
         let done = replay.files.load(Ordering::Relaxed);
         format!("WAL: segment {done} of at most {}", all.max(done))
     };

@@ -1,8 +1,10 @@
-//! `hactl backup resume`: a cluster that was restored after the loss of all nodes goes on with its backups.
+//! `hactl backup resume`: lets a cluster that was restored after the loss of all nodes continue
+//! with its existing backups.
 //!
-//! It has the system identifier of the lost one, and so its place at the sites. That belongs to the lost control plane,
-//! and its key is wrapped for the lost secret. No node changes either by itself: a copy that somebody has restored beside
-//! a running cluster looks the same.
+//! The cluster has the system identifier of the lost one, and therefore the same path in the
+//! repositories. That path is owned by the lost control plane, and its encryption key is wrapped
+//! with the lost secret. No node changes either automatically, because a copy restored beside a
+//! running cluster looks the same.
 
 use std::time::Duration;
 
@@ -24,7 +26,7 @@ use crate::failure::Failure;
 use crate::in_place::member_of;
 use crate::output::{self, Format};
 
-/// How long an adoption that has just begun may take until the member runs.
+/// Maximum wait for the member to run after an adoption that has just started.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -32,22 +34,22 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Arguments of `hactl backup resume`.
 #[derive(Debug, Args)]
 pub(super) struct ResumeArgs {
-    /// The member of this node, if there are several
+    /// The member on this node, if there are several
     #[arg(long, value_name = "MEMBER")]
     member: Option<String>,
-    /// Only check, and change nothing
+    /// Run the checks without changing anything
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
     consent: Consent,
 }
 
-/// What was done, or would be.
+/// The output of the command or its dry run.
 #[derive(Debug, Serialize)]
 struct Resumed {
     cluster: String,
     system: String,
-    /// The control plane whose backups they were.
+    /// The control plane that previously owned the backups.
     from: String,
 }
 
@@ -99,7 +101,7 @@ pub(super) async fn run(
         before.control_plane
     );
     args.consent.ask_for_name(&question, &cluster)?;
-    // The key first: alone it takes nothing from anybody.
+    // Rewrap the key first: that step alone takes nothing from the previous owner.
     if let Some(key) = &known.key {
         Keys::typed(&place.sites, key, &secrets).await.map_err(failed)?;
     }
@@ -111,7 +113,8 @@ pub(super) async fn run(
     })
 }
 
-/// Refuses data that does not run as a cluster. It could not back itself up, and the previous owner no longer could.
+/// Fails unless the member runs as part of a cluster. Otherwise it could not take backups, and the
+/// previous owner no longer could either.
 async fn wait_until_running(node: &Config, own: &Member, timeout: Duration) -> Result<(), Failure> {
     let members = quorate_backup::daemon::members(node).map_err(failed)?;
     let is_own = |m: &quorate_backup::keep::Member| m.data == own.data_dir;
@@ -133,7 +136,7 @@ async fn wait_until_running(node: &Config, own: &Member, timeout: Duration) -> R
     Ok(())
 }
 
-/// The system identifier of a member's data, and its history.
+/// Returns the system identifier and timeline history of a member's data directory.
 async fn data_of(own: &Member) -> Result<(String, History), Failure> {
     let data = &own.data_dir;
     if !data.join("global/pg_control").exists() {
@@ -150,7 +153,8 @@ async fn data_of(own: &Member) -> Result<(String, History), Failure> {
     Ok((control.system_id.to_string(), history))
 }
 
-/// Refuses a log that could not be told from what the sites have, or would not count as their newest.
+/// Refuses a timeline history that conflicts with the archived WAL or would not be the newest in
+/// the repositories.
 async fn goes_on(place: &Place, own: &History) -> Result<(), Failure> {
     let mend = "if the cluster that wrote it is gone, restore once more; else give this one another path in `address`";
     let Some(newest) = log::timelines(&place.sites).await.map_err(failed)?.pop_last() else {
@@ -163,7 +167,7 @@ async fn goes_on(place: &Place, own: &History) -> Result<(), Failure> {
         );
         return Err(Failure::refused(text, mend));
     }
-    // The newest one that both have says it of all before.
+    // The newest timeline that both sides have also covers all earlier ones.
     for entry in own.entries.iter().rev() {
         if let Some(theirs) = log::history(&place.sites, entry.timeline).await.map_err(failed)? {
             if own.lineage().contradicts(&theirs.lineage()) {

@@ -1,4 +1,4 @@
-//! Settings that are not on the command line: the configuration file of `hactl`.
+//! Client settings of `hactl`: its configuration file, endpoint selection and timeout parsing.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixStream;
@@ -11,34 +11,33 @@ use serde::Deserialize;
 use crate::failure::Failure;
 use crate::when;
 
-/// Who is asked where nothing says otherwise.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:7401";
 
 /// Contents of `hactl.toml`.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct File {
-    /// Nodes to ask, `host:port`.
+    /// Nodes to connect to, as `host:port`.
     #[serde(default)]
     pub(super) endpoints: Vec<String>,
-    /// The cluster.
+    /// The default cluster.
     #[serde(default)]
     pub(super) cluster: Option<String>,
-    /// A key of `hactl access add`.
+    /// An API token from `hactl access add`.
     #[serde(default)]
     key: Option<String>,
-    /// The certificate by which the nodes are known that it is shown to.
+    /// The CA certificate that authenticates the nodes before the token is sent.
     #[serde(default)]
     authority: Option<String>,
 }
 
 impl File {
-    /// Reads the first file that exists; without one, nothing is set.
+    /// Reads the first settings file that exists, or returns the defaults.
     pub(super) fn find() -> Result<File, Failure> {
         Self::first_of(&crate::settings_files())
     }
 
-    /// What is shown to nodes, where there is a key.
+    /// Returns the client credentials, if an API token is configured.
     pub(super) fn holder(&self) -> Result<Option<Holder>, Failure> {
         match (&self.key, &self.authority) {
             (None, _) => Ok(None),
@@ -86,9 +85,11 @@ impl File {
     }
 }
 
-/// The endpoints to ask: those of the command line or the environment; else the node on this machine
-/// through the first of `sockets` that can be opened, unless a key is to be shown; then those of the file, or
-/// the port of this machine.
+/// Returns the endpoints to try, in order.
+///
+/// Endpoints from the command line or environment win. Otherwise the first of `sockets` that
+/// accepts a connection comes first, unless an API token is configured, followed by the endpoints
+/// in the file. The last resort is the default port on this machine.
 pub(super) fn endpoints(given: &[String], file: &File, sockets: &[&str]) -> Vec<String> {
     let mut wanted: Vec<String> = Vec::new();
     if given.iter().all(|endpoint| endpoint.trim().is_empty()) {
@@ -110,7 +111,8 @@ pub(super) fn endpoints(given: &[String], file: &File, sockets: &[&str]) -> Vec<
     out
 }
 
-/// A time such as `500ms`, `10s`, `2m` or `10`, which is in seconds. Never zero, one hour at most.
+/// Parses a duration such as `500ms`, `10s`, `2m` or `10` (seconds). It must be nonzero and at most
+/// one hour.
 pub(super) fn duration(text: &str) -> Result<Duration, String> {
     match when::length_ms(text, &["ms", "", "s", "m"])? {
         ms @ 1..=3_600_000 => Ok(Duration::from_millis(ms)),

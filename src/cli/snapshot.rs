@@ -1,4 +1,5 @@
-//! `hactl snapshot`: the agreed state as a file, and a control plane out of such a file.
+//! `hactl snapshot`: saves the control plane's state to a file, and restores a control plane from
+//! such a file.
 
 use std::io;
 use std::path::PathBuf;
@@ -19,24 +20,25 @@ use crate::output::{self, Format, bytes, time};
 use crate::rescue::{Others, failed, place_failed, refused, saved_of};
 use crate::{Context, masked};
 
-/// What to do with a snapshot.
+/// Subcommands of `hactl snapshot`.
 #[derive(Debug, Subcommand)]
 pub(super) enum SnapshotCommand {
-    /// Save the agreed state of the control plane to a new file. Keep it like a secret: it holds the
-    /// whole specification
+    /// Save the state of the control plane to a new file. Treat it as a secret: it contains the
+    /// whole cluster configuration
     Save(SaveArgs),
-    /// Show what a snapshot holds, and check that it is complete
+    /// Show the contents of a snapshot, and check that it is complete
     Show(ShowArgs),
-    /// Make a new control plane with one controller from a snapshot, if all controllers are lost
+    /// Create a new control plane with one controller from a snapshot, after all controllers are
+    /// lost
     Restore(RestoreArgs),
 }
 
 /// Arguments of `hactl snapshot save`.
 #[derive(Debug, Args)]
 pub(super) struct SaveArgs {
-    /// The file; it must not exist
+    /// The snapshot file; it must not exist
     file: PathBuf,
-    /// Take what any node knows, if there is no leader. It may be old
+    /// Read from any node if there is no leader. The state may be outdated
     #[arg(long, conflicts_with = "local")]
     stale: bool,
     /// Read the store in this node's data_dir. Stop hanode first
@@ -47,9 +49,9 @@ pub(super) struct SaveArgs {
 /// Arguments of `hactl snapshot show`.
 #[derive(Debug, Args)]
 pub(super) struct ShowArgs {
-    /// The file
+    /// The snapshot file
     file: PathBuf,
-    /// Show everything, but for values that may be secrets
+    /// Show everything except values that may be secrets
     #[arg(long)]
     full: bool,
     /// With --full: show those values as well
@@ -60,28 +62,28 @@ pub(super) struct ShowArgs {
 /// Arguments of `hactl snapshot restore`.
 #[derive(Debug, Args)]
 pub(super) struct RestoreArgs {
-    /// The file
+    /// The snapshot file
     file: PathBuf,
-    /// The data_dir of the new controller's node; it holds no Raft store
+    /// The data_dir of the new controller's node; it must not contain a Raft store
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
     /// The node of the new controller, as in its configuration
     #[arg(long, value_name = "NAME")]
     node: String,
-    /// Its id, if the snapshot does not know the node
+    /// The node's ID, if the node is not in the snapshot
     #[arg(long, value_name = "N", requires = "address")]
     id: Option<u64>,
-    /// Where it listens, if the snapshot does not know the node
+    /// The node's address, if the node is not in the snapshot
     #[arg(long, value_name = "HOST:PORT", requires = "id")]
     address: Option<String>,
-    /// The highest generation that you know of: the new one is higher
+    /// The highest generation that you know of. The new one will be higher
     #[arg(long, value_name = "N", default_value_t = 0)]
     above: u64,
     #[command(flatten)]
     others: Others,
 }
 
-/// What is told of a file.
+/// The printed summary of a snapshot file.
 #[derive(Serialize)]
 struct Summary<'a> {
     control_plane: &'a str,
@@ -119,7 +121,7 @@ pub(super) async fn save(
             let request = v1::GetSnapshotRequest { stale: args.stale };
             let mut context = context()?;
             let answer = context.client.read(|mut c| async move { c.get_snapshot(request).await });
-            // What came over the network is checked before it is trusted as a backup.
+            // Verify the received data before trusting it as a backup.
             Saved::decode(&answer.await?.file).map_err(|e| failed(&e))?
         }
     };

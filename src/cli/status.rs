@@ -1,4 +1,4 @@
-//! `hactl status`: everything at a glance.
+//! `hactl status`: an overview of the control plane, its clusters and their members.
 
 use clap::Args;
 use quorate_pb::{text, v1};
@@ -14,10 +14,10 @@ use crate::topology::{label, tree};
 /// Arguments of `hactl status`.
 #[derive(Debug, Args)]
 pub(super) struct StatusArgs {
-    /// Go on, and show every change
+    /// Keep running and show every change
     #[arg(short, long)]
     watch: bool,
-    /// Show the members as a tree: who streams from whom
+    /// Show the members as a replication tree
     #[arg(long)]
     topology: bool,
 }
@@ -36,7 +36,7 @@ pub(super) async fn run(mut context: Context, args: &StatusArgs) -> Result<(), F
     Ok(())
 }
 
-/// Shows every status of the leader; while there is none, says so and looks for one.
+/// Prints each status that the leader sends. Without a leader, prints a notice and retries.
 async fn watch(mut context: Context, cluster: &str, topology: bool) -> Result<(), Failure> {
     let request = v1::WatchStatusRequest {
         cluster: cluster.to_owned(),
@@ -65,11 +65,11 @@ async fn watch(mut context: Context, cluster: &str, topology: bool) -> Result<()
             }
             Err(error) => return Err(error.into()),
         };
-        // The stream ends when the leader does: the next is looked for.
+        // The stream ends when the leader is lost; the outer loop then finds the next one.
         while let Ok(Some(message)) = stream.message().await {
             told = false;
             let Some(status) = message.status else { continue };
-            // Nobody has to read again what did not change, unless its ages are on the screen.
+            // Skip an unchanged status, unless the screen is redrawn to update the ages.
             if message.heartbeat && !clear {
                 continue;
             }
@@ -80,12 +80,12 @@ async fn watch(mut context: Context, cluster: &str, topology: bool) -> Result<()
                 screenful(&status, topology, Screen::stdout())
             })?;
         }
-        // The leader that is first asked again may have stepped down a moment ago.
+        // The node that is tried first may have just stepped down.
         tokio::time::sleep(std::time::Duration::from_millis(200)).await;
     }
 }
 
-/// A status as text, with the members as a tree where that is wanted.
+/// Renders a status as text. With `topology`, members are shown as a replication tree.
 pub(super) fn screenful(status: &v1::Status, topology: bool, screen: Screen) -> String {
     let mut out = headline(status);
     for cluster in &status.clusters {
@@ -98,7 +98,7 @@ pub(super) fn screenful(status: &v1::Status, topology: bool, screen: Screen) -> 
             for alarm in &member.alarms {
                 out.push_str(&format!("! {}: {}: {}\n", member.name, alarm.code, alarm.text));
             }
-            // What a silent member said last may be over for long.
+            // The last report of an unreachable member may be long outdated.
             let ago = match (member.reachability(), member.report_age_ms) {
                 (Reachability::Silent, Some(ms)) => format!(" said {} ago", age(ms)),
                 _ => String::new(),
@@ -191,7 +191,7 @@ pub(super) fn cluster_lines(cluster: &v1::Cluster, from_leader: bool) -> String 
     out
 }
 
-/// Off is the usual, and is not said.
+/// Describes the failsafe state. Returns `None` when it is off, the usual case.
 fn failsafe_text(cluster: &v1::Cluster) -> Option<String> {
     match v1::Failsafe::try_from(cluster.failsafe).ok()? {
         v1::Failsafe::Armed => Some("failsafe armed".to_owned()),
@@ -213,7 +213,7 @@ fn tenure_line(t: &v1::Tenure, cluster: &v1::Cluster) -> String {
                 t.epoch, t.member
             )
         }
-        // It was agreed that this member is open, and it is not any more.
+        // The replicated state says that this member accepts writes, but it no longer does.
         None if cluster.primary.is_empty() && t.stage() == v1::TenureStage::Active => {
             format!("  {}; see `hactl explain`\n", cluster.summary)
         }
@@ -238,7 +238,7 @@ fn sync_text(cluster: &v1::Cluster) -> String {
         [.., last] => {
             let all: Vec<String> = cluster.syncs.iter().map(one).collect();
             let mut out = format!("sync {}", all.join(" -> "));
-            // While they change the primary may still run with an older one.
+            // During a change, the primary may still use an older synchronous configuration.
             let told = cluster.syncs.iter().rev().find_map(|c| Some((c.w, c.streaming?)));
             if let Some((w, streaming)) = told.filter(|(w, _)| *w > 0) {
                 out.push_str(&format!(", {streaming} streaming"));
@@ -309,7 +309,7 @@ fn row(cluster: &v1::Cluster, member: &v1::Member, name: String) -> Vec<Text> {
     ]
 }
 
-/// Room on the fuller of its file systems.
+/// Returns the free disk space on the fuller of the member's file systems.
 fn free(member: &v1::Member) -> Text {
     let spaces = [&member.data_space, &member.wal_space].into_iter().flatten();
     let Some(space) = spaces.max_by_key(|s| s.level) else { return "-".into() };
@@ -361,7 +361,7 @@ fn role_tone(role: MemberRole) -> Tone {
     }
 }
 
-/// In what state a member is, in a few words.
+/// Describes a member's state in a few words.
 fn state(cluster: &v1::Cluster, member: &v1::Member) -> Text {
     let seen = || member.report_age_ms.map(age).unwrap_or_default();
     match member.reachability() {
@@ -400,7 +400,8 @@ fn state(cluster: &v1::Cluster, member: &v1::Member) -> Text {
     }
 }
 
-/// What a sealed member waits for. It takes no log from anywhere, and not each of them could lead.
+/// Describes what a sealed member is waiting for. Sealed members receive no WAL, and not all of
+/// them can be promoted.
 fn sealed(cluster: &v1::Cluster, member: &v1::Member) -> Text {
     let spaces = [&member.data_space, &member.wal_space];
     let full = spaces.into_iter().flatten().any(|s| s.level() == v1::SpaceLevel::Critical);

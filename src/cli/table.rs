@@ -1,19 +1,19 @@
-//! Tables that fit: columns are left out before a word is broken.
+//! Tables that fit the terminal. Optional columns are dropped before any word is broken.
 
 use comfy_table::{Cell, CellAlignment, Color, ColumnConstraint, ContentArrangement, Table};
 
 use crate::output;
 
-/// Blanks between two columns.
+/// Number of spaces between columns.
 const GAP: usize = 2;
-/// A column of prose is not made narrower than this.
+/// Minimum width of a prose column.
 const PROSE_MIN: usize = 24;
 
-/// How a column behaves.
+/// Title and layout of a column.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Column {
     title: &'static str,
-    /// The greatest goes first where the terminal is too narrow; 0 never goes.
+    /// On a narrow terminal the column with the highest value is dropped first. 0 is never dropped.
     spare: u8,
     right: bool,
     prose: bool,
@@ -21,40 +21,40 @@ pub(super) struct Column {
 }
 
 impl Column {
-    /// A column that is always there.
+    /// Creates a column that is always shown.
     pub(super) const fn new(title: &'static str) -> Self {
         Self { title, spare: 0, right: false, prose: false, squeezed: false }
     }
 
-    /// Left out where the terminal is too narrow, the greatest `order` first.
+    /// Allows the column to be dropped on a narrow terminal, highest `order` first.
     pub(super) const fn spare(self, order: u8) -> Self {
         Self { spare: order, ..self }
     }
 
-    /// Aligned to the right.
+    /// Right-aligns the column.
     pub(super) const fn right(self) -> Self {
         Self { right: true, ..self }
     }
 
-    /// Wrapped where the terminal is too narrow even for the columns that are always there.
+    /// Wraps the column if even the required columns do not fit.
     pub(super) const fn squeezed(self) -> Self {
         Self { squeezed: true, ..self }
     }
 
-    /// Sentences: wrapped between words where the terminal is too narrow.
+    /// Marks the column as prose, which wraps at word boundaries on a narrow terminal.
     pub(super) const fn prose(self) -> Self {
         Self { prose: true, ..self }
     }
 }
 
-/// A cell: text, and what it means.
+/// The text and tone of a table cell.
 #[derive(Debug, Clone)]
 pub(super) struct Text {
     text: String,
     tone: Tone,
 }
 
-/// What a cell means, shown as a colour where there are colours.
+/// The meaning of a cell, shown as a color if colors are enabled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Tone {
     Plain,
@@ -79,23 +79,22 @@ impl<T: Into<String>> From<T> for Text {
     }
 }
 
-/// Where a table is shown.
+/// Properties of the output that a table is rendered for.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Screen {
-    /// In characters; `None` without a terminal: as wide as it gets.
+    /// Width in characters. `None`, without a terminal, is unlimited.
     pub(super) width: Option<usize>,
-    /// Whether colours may be used.
     pub(super) colours: bool,
 }
 
 impl Screen {
-    /// Standard output as it is.
+    /// Returns the properties of standard output.
     pub(super) fn stdout() -> Self {
         Self { width: output::width(&std::io::stdout()), colours: output::colours() }
     }
 }
 
-/// Writes a table without lines around it. Rows shorter than `columns` are filled up.
+/// Renders a table without borders. Rows shorter than `columns` are padded with empty cells.
 pub(super) fn render(columns: &[Column], rows: &[Vec<Text>], screen: Screen) -> String {
     let width_of = |i: usize| {
         let cells = rows.iter().filter_map(|r| r.get(i)).map(Text::width);
@@ -152,7 +151,7 @@ pub(super) fn render(columns: &[Column], rows: &[Vec<Text>], screen: Screen) -> 
     table.lines().map(|l| l.trim_end().to_owned() + "\n").collect()
 }
 
-/// Text that is no cell, in the colour of its meaning.
+/// Colors text outside a table according to its tone.
 pub(super) fn toned(text: &str, tone: Tone, colours: bool) -> String {
     let colour = match tone {
         _ if !colours => return text.to_owned(),

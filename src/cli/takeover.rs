@@ -1,17 +1,16 @@
-//! A change of primary in words, for reports and the terminal.
+//! Describes a failover or switchover in text, for reports and the terminal.
 
 use quorate_pb::v1;
 
-/// A part of a change of primary.
+/// One phase of a failover or switchover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Phase {
-    /// What happened in it.
     pub(super) name: &'static str,
-    /// How long it took, in milliseconds.
+    /// Duration in milliseconds.
     pub(super) ms: u64,
 }
 
-/// Its phases in their order, as far as it has come.
+/// Returns the phases completed so far, in order.
 pub(super) fn phases(takeover: &v1::Takeover) -> Vec<Phase> {
     let before = match takeover.reason() {
         v1::CloseReason::LeaseLost => "nothing was heard of it",
@@ -32,7 +31,7 @@ pub(super) fn phases(takeover: &v1::Takeover) -> Vec<Phase> {
     phases
 }
 
-/// Who took over from whom, and why.
+/// Returns one sentence that names the old primary, the new primary and the reason.
 pub(super) fn title(takeover: &v1::Takeover) -> String {
     let from = &takeover.from;
     let why = match takeover.reason() {

@@ -1,4 +1,4 @@
-//! What an operator sees, on terminals of several widths.
+//! Tests of `hactl` output at several terminal widths.
 
 mod documents;
 

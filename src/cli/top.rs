@@ -1,12 +1,8 @@
-//! `hactl top`: the clusters in a terminal, as they are now, with keys for what one does next.
+//! `hactl top`: a live terminal view of the clusters, with keyboard shortcuts for common commands.
 //!
-//! ```text
-//!   feed     the newest status, whoever leads
-//!   frame    what is on the screen: a function of a status and of its size
-//!   keys     what was pressed
-//!   screen   the terminal, which is as it was before whatever happens
-//!   verbs    what a key does: other commands of hactl, which ask as ever
-//! ```
+//! Each frame is a pure function of the latest status and the terminal size. Shortcuts run other
+//! `hactl` commands, with their usual confirmation prompts. The terminal is restored however the
+//! command exits.
 
 mod feed;
 mod frame;
@@ -27,7 +23,7 @@ use keys::{Key, Keys};
 use screen::Screen;
 use verbs::Verbs;
 
-/// How often ages on the screen grow.
+/// Interval at which the screen is redrawn to update the ages.
 const TICK: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(context: Context) -> Result<(), Failure> {
@@ -40,7 +36,7 @@ pub(super) async fn run(context: Context) -> Result<(), Failure> {
         let why = "top needs a terminal: `hactl status --watch` does not";
         return Err(Failure::Usage(why.to_owned()));
     }
-    // Where nobody answers at all, that is said as by every other command.
+    // If no node responds at all, fail like any other command.
     let mut client = context.client.clone();
     client.status_of_any("").await?;
     let verbs = Verbs::new(&context);
@@ -61,7 +57,7 @@ pub(super) async fn run(context: Context) -> Result<(), Failure> {
         screen.draw(&frame.lines(output::colours()))?;
         let key = tokio::select! {
             changed = seen.changed() => {
-                // Whoever watches goes on for ever.
+                // The watch task is expected to run forever.
                 changed.map_err(|_| Failure::refused("the watch has ended", "start it again"))?;
                 continue;
             }
@@ -98,7 +94,8 @@ pub(super) async fn run(context: Context) -> Result<(), Failure> {
                 let done = verbs.run(verb, cluster).await;
                 screen.resume()?;
                 done?;
-                // Ctrl-C that ended a command was not for us. Whoever wants this program to end means it.
+                // A Ctrl-C that interrupted the command was not meant for `top`. Termination
+                // signals still apply.
                 drain(&mut interrupted);
             }
             Key::Other => {}
@@ -106,7 +103,7 @@ pub(super) async fn run(context: Context) -> Result<(), Failure> {
     }
 }
 
-/// Forgets signals that have come.
+/// Discards pending signals.
 fn drain(signal: &mut tokio::signal::unix::Signal) {
     let mut cx = std::task::Context::from_waker(std::task::Waker::noop());
     while signal.poll_recv(&mut cx).is_ready() {}

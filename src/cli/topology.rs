@@ -1,12 +1,12 @@
-//! Who streams from whom: the members of a cluster as a tree.
+//! Arranges the members of a cluster as a replication tree.
 
 use std::collections::BTreeSet;
 
 use quorate_pb::v1;
 
-/// The members, each after the one that it streams from, with its depth. Roots are the primary
-/// first, then every member that streams from nobody, in their order; a circle, which cannot last,
-/// is begun where it is met.
+/// Returns the members with their depths, each after its upstream. The roots are the primary, then
+/// every member without an upstream, in order. A cycle, which can only be transient, starts at its
+/// first member.
 pub(super) fn tree(cluster: &v1::Cluster) -> Vec<(usize, &v1::Member)> {
     let members = &cluster.members;
     let primary = members.iter().filter(|m| m.name == cluster.primary);
@@ -19,7 +19,7 @@ pub(super) fn tree(cluster: &v1::Cluster) -> Vec<(usize, &v1::Member)> {
     out
 }
 
-/// Whom a member streams from; empty where that is nobody of the cluster.
+/// Returns the name of a member's upstream; empty if it has none in the cluster.
 fn source<'a>(cluster: &'a v1::Cluster, member: &'a v1::Member) -> &'a str {
     let source = match member.upstream.as_str() {
         "" if member.streaming => &cluster.primary,
@@ -45,7 +45,7 @@ fn add<'a>(
     }
 }
 
-/// The name of a member at a depth: `a`, `+ b`, `  + c`.
+/// Indents a member name for its depth: `a`, `+ b`, `  + c`.
 pub(super) fn label(depth: usize, name: &str) -> String {
     match depth {
         0 => name.to_owned(),
@@ -57,7 +57,7 @@ pub(super) fn label(depth: usize, name: &str) -> String {
 mod tests {
     use super::*;
 
-    /// Members by name, whom they stream from where that is said, and whether they stream.
+    /// Renders a tree from tuples of name, reported upstream and streaming flag.
     fn shown(members: &[(&str, &str, bool)]) -> Vec<String> {
         let one = |(name, upstream, streaming): &(&str, &str, bool)| v1::Member {
             name: (*name).to_owned(),

@@ -11,12 +11,13 @@ use quorate_host::clock::{BootClock, Clock as _};
 
 const DAY_MS: u64 = 86_400_000;
 
-/// Units of lengths of time, in milliseconds.
+/// Duration units and their lengths in milliseconds.
 const UNITS: [(&str, u64); 6] =
     [("ms", 1), ("s", 1000), ("m", 60_000), ("min", 60_000), ("h", 3_600_000), ("d", DAY_MS)];
 
-/// The milliseconds of a whole number with one of `units`, however many: every length of time on
-/// the command line is read here. An empty unit in `units` stands for seconds.
+/// Parses a whole number with one of `units` into milliseconds, without an upper bound. All
+/// durations on the command line go through this function. An empty string in `units` allows a bare
+/// number, meaning seconds.
 pub(super) fn length_ms(text: &str, units: &[&str]) -> Result<u64, String> {
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let unit = text.get(digits.len()..).unwrap_or_default();
@@ -24,7 +25,7 @@ pub(super) fn length_ms(text: &str, units: &[&str]) -> Result<u64, String> {
     let size = UNITS.iter().find(|(name, _)| *name == named).filter(|_| units.contains(&unit));
     let plain = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
     match size {
-        // More than can be counted is more than any bound.
+        // Saturate on overflow; the caller's upper bound then rejects the value.
         Some((_, ms)) if plain => Ok(digits.parse::<u64>().unwrap_or(u64::MAX).saturating_mul(*ms)),
         _ => {
             let listed: Vec<_> = units.iter().copied().filter(|u| !u.is_empty()).collect();
@@ -34,7 +35,7 @@ pub(super) fn length_ms(text: &str, units: &[&str]) -> Result<u64, String> {
     }
 }
 
-/// A length of time such as `90s`, `15m`, `2h` or `1d`. Never zero, a year at most.
+/// Parses a duration such as `90s`, `15m`, `2h` or `1d`. It must be nonzero and at most a year.
 pub(super) fn length(text: &str) -> Result<Duration, String> {
     match length_ms(text, &["s", "m", "min", "h", "d"])? {
         ms if ms > 0 && ms <= 366 * DAY_MS => Ok(Duration::from_millis(ms)),
@@ -50,7 +51,7 @@ pub(super) struct Micros(pub(super) u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct When(pub(super) u64);
 
-/// The use of a time, which decides what may be left out of it.
+/// The purpose of a time argument, which determines the parts that may be omitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Purpose {
     /// A recovery target: the zone is required, and `10m` is in the past.

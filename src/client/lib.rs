@@ -1,10 +1,10 @@
-//! A client of the control API that finds the leader by itself.
+//! Client of the control API that finds the leader automatically.
 //!
-//! Owns the choice of whom to ask, what may be asked again, and what an error means to the caller.
-//! A read is asked again until the deadline, and so is a change that the control plane knows by its
-//! name: it is done once. Other changes are sent once. Imports `pb` and `net`.
+//! It selects endpoints, retries calls and classifies errors. A read is retried until the deadline.
+//! So is a change that the control plane deduplicates by request ID, which is applied once. Other
+//! changes are sent only once.
 //!
-//! It talks over real sockets only, so it uses tokio's timers and clock directly.
+//! The client runs only over real sockets, so it uses tokio's timers and clock directly.
 
 #![allow(clippy::disallowed_methods)]
 
@@ -18,70 +18,69 @@ use quorate_pb::{details, v1};
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Response, Status};
 
-/// Longest wait for the answer to one read; another endpoint is asked then.
+/// Maximum wait for the response to one read before the next endpoint is tried.
 const READ_MAX: Duration = Duration::from_secs(5);
-/// Least share of the time that one of several endpoints gets.
+/// Minimum share of the timeout that each endpoint gets.
 const SHARE_MIN: Duration = Duration::from_millis(300);
-/// Pause before the endpoints are asked once more.
+/// Delay before all endpoints are tried again.
 const PAUSE: Duration = Duration::from_millis(200);
-/// How often an operation is looked at.
 const FOLLOW_EVERY: Duration = Duration::from_millis(100);
-/// Largest answer that is read, in bytes: a status of thousands of clusters.
+/// Maximum response size in bytes; enough for the status of thousands of clusters.
 const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Metadata of an error that names the leader's address.
+/// Error metadata key that holds the leader's address.
 const LEADER_HEADER: &str = "quorate-leader";
 
-/// What is said of an endpoint that takes a connection and does not answer: it may be busy.
+/// Message for an endpoint that accepts a connection but does not respond, possibly because it is
+/// busy.
 pub const NO_ANSWER: &str = "it did not answer in time";
 
-/// A connection to one node, as calls get it.
+/// A gRPC connection to one node, as passed to call closures.
 pub type Connection = ControlPlaneClient<Channel>;
 
-/// What an endpoint answered where it did not do what was asked.
+/// An error response from an endpoint.
 #[derive(Debug, Clone)]
 pub struct Refusal {
-    /// Who answered, `host:port`.
+    /// The endpoint that responded, as `host:port`.
     pub endpoint: String,
-    /// The gRPC code.
+    /// The gRPC status code.
     pub code: Code,
-    /// What is wrong.
+    /// The error message.
     pub message: String,
-    /// The details: one for each thing that is wrong. Empty where the answer is not from a
-    /// control plane of ours.
+    /// Error details, one per problem. Empty if the response is not from a Quorate control plane.
     pub infos: Vec<v1::ErrorInfo>,
 }
 
-/// An endpoint that did not answer.
+/// An endpoint that did not respond.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Silence {
-    /// Who, `host:port`.
+    /// The endpoint, as `host:port`.
     pub endpoint: String,
-    /// What happened, as a clause.
+    /// The cause, phrased as a clause.
     pub why: String,
 }
 
-/// Why a call failed.
+/// Error of a control API call.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// An endpoint is not `host:port`.
     #[error("{endpoint:?} is not an endpoint: host:port is wanted")]
     BadEndpoint {
-        /// The text.
+        /// The invalid text.
         endpoint: String,
     },
-    /// None of the endpoints answered.
+    /// None of the endpoints responded.
     #[error("none of these endpoints answered: {}", list(.0))]
     Unreachable(Vec<Silence>),
-    /// Endpoints answered, and no leader was found before the deadline.
+    /// Endpoints responded, but no leader was found before the deadline.
     #[error("no leader answered in time; {} said: {}", .0.endpoint, .0.message)]
     NoLeader(Refusal),
-    /// It was refused. Nothing was changed.
+    /// The request was refused. Nothing was changed.
     #[error("{}", .0.message)]
     Refused(Refusal),
-    /// A change was sent, and nobody could tell whether it happens.
+    /// A change was sent, and it is unknown whether it takes effect.
     #[error("the outcome is unknown: {why}")]
     UnknownOutcome {
-        /// What happened.
+        /// The cause.
         why: String,
     },
 }
@@ -99,32 +98,34 @@ fn with_flags(spec: &Option<v1::ClusterSpec>) -> Option<v1::ClusterSpec> {
     Some(spec)
 }
 
-/// Whether a call may be made again after an unclear answer.
+/// Determines whether a call may be retried after an ambiguous result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Nature {
     Read,
     Change,
-    /// A change that may be made again, once it is known that it may.
+    /// A change with a request ID. It may be retried once the control plane is known to deduplicate
+    /// it.
     Once,
 }
 
-/// What to do with an error of one endpoint.
+/// The next step after an error from one endpoint.
 enum Next {
-    /// Ask this address, the leader's.
+    /// Try the leader at this address.
     Follow(String),
-    /// Ask another endpoint.
+    /// Try another endpoint.
     Other,
-    /// It is of a version that does not know the call. Another endpoint may be newer.
+    /// The endpoint runs a version without this call. Another endpoint may be newer.
     Older(Refusal),
-    /// It is the answer.
+    /// Return this error to the caller.
     Stop(Error),
 }
 
-/// Stands between the socket of a node and the address of another one that is called through it.
+/// Separates a node's Unix socket from the address of another node that is called through it.
 const BEYOND: &str = " for ";
 
-/// The endpoint by which whoever asked `endpoint` reaches the node at `address`: through the socket, where
-/// it is one, since the others know him as little as anybody.
+/// Returns the endpoint by which a client of `endpoint` reaches the node at `address`. If
+/// `endpoint` is a Unix socket, the call goes through that socket, because the other nodes cannot
+/// authenticate a local client.
 pub fn beyond(endpoint: &str, address: &str) -> String {
     let socket = endpoint.split(BEYOND).next().unwrap_or(endpoint);
     match socket.starts_with(SOCKET) {
@@ -133,12 +134,12 @@ pub fn beyond(endpoint: &str, address: &str) -> String {
     }
 }
 
-/// The address of the node that is asked by `endpoint`.
+/// Returns the address of the node that `endpoint` ultimately reaches.
 pub fn node_of(endpoint: &str) -> &str {
     endpoint.split_once(BEYOND).map_or(endpoint, |(_, address)| address)
 }
 
-/// A client with its endpoints, its connections and the leader that it found last.
+/// A control API client. It caches its connections and the last known leader.
 #[derive(Debug, Clone)]
 pub struct Client {
     endpoints: Vec<String>,
@@ -150,7 +151,8 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client of the nodes at `endpoints`, each `host:port`. Each call ends within `limit`.
+    /// Creates a client of the nodes at `endpoints`, each `host:port`. Each call times out after
+    /// `limit`.
     pub fn new(endpoints: &[String], limit: Duration) -> Result<Self, Error> {
         for endpoint in endpoints {
             let bad = |_| Error::BadEndpoint { endpoint: endpoint.clone() };
@@ -161,39 +163,39 @@ impl Client {
         Ok(Self { endpoints, holder: None, limit, patience, channels, leader: None })
     }
 
-    /// Waits for the end of an operation for this long, not only as long as for an answer.
+    /// Sets how long to wait for an operation to finish. The default is the call timeout.
     pub fn patient(self, patience: Duration) -> Self {
         Self { patience, ..self }
     }
 
-    /// The same client, with its connections and its leader, whose calls end within `limit`.
+    /// Sets the call timeout, keeping the connections and the known leader.
     pub fn with_limit(self, limit: Duration) -> Self {
         Self { limit, ..self }
     }
 
-    /// The same with a key, if one.
+    /// Sets the credentials to present, if any.
     pub fn holding(self, holder: Option<Holder>) -> Self {
         Self { holder, ..self }
     }
 
-    /// One like it, with connections of its own.
+    /// Returns a client with the same endpoints and credentials but its own connections.
     pub fn anew(&self, limit: Duration) -> Self {
         let Self { endpoints, holder, .. } = self.clone();
         let (channels, patience) = (BTreeMap::new(), limit);
         Self { endpoints, holder, limit, patience, channels, leader: None }
     }
 
-    /// One like it that asks only `endpoint`.
+    /// Returns a client with the same credentials that calls only `endpoint`.
     pub fn of_one(&self, endpoint: &str, limit: Duration) -> Self {
         Self { endpoints: vec![endpoint.to_owned()], ..self.anew(limit) }
     }
 
-    /// The endpoints that it was given.
+    /// Returns the configured endpoints.
     pub fn endpoints(&self) -> &[String] {
         &self.endpoints
     }
 
-    /// Makes a call that changes nothing, where needed again and again until the deadline.
+    /// Makes a read-only call, retrying until the deadline.
     pub async fn read<T, F, Fut>(&mut self, call: F) -> Result<T, Error>
     where
         F: FnMut(Connection) -> Fut,
@@ -202,15 +204,15 @@ impl Client {
         self.call(Nature::Read, Instant::now() + self.limit, call).await
     }
 
-    /// The status of a cluster, or of all where `cluster` is empty; from the leader, which has
-    /// confirmed that it is.
+    /// Returns the status of a cluster, or of all if `cluster` is empty. The read is linearizable:
+    /// the leader confirms its leadership first.
     pub async fn status(&mut self, cluster: &str) -> Result<v1::Status, Error> {
         let request =
             v1::GetStatusRequest { cluster: cluster.to_owned(), linearizable: true, glance: false };
         self.get_status(request).await
     }
 
-    /// The same from any endpoint, as it knows it: also where there is no leader.
+    /// Returns the possibly stale status from any endpoint. Works without a leader.
     pub async fn status_of_any(&mut self, cluster: &str) -> Result<v1::Status, Error> {
         self.leader = None;
         let request = v1::GetStatusRequest {
@@ -227,8 +229,8 @@ impl Client {
         Ok(answer.status.unwrap_or_default())
     }
 
-    /// The newest events of a cluster, at most `limit`, from any endpoint as it knows them: newer ones
-    /// may be missing.
+    /// Returns up to `limit` of a cluster's latest events from any endpoint. The newest may be
+    /// missing.
     pub async fn history_of_any(
         &mut self,
         cluster: &str,
@@ -240,8 +242,8 @@ impl Client {
         self.ask(true, &request, |mut c, request| async move { c.history(request).await }).await
     }
 
-    /// Starts a switchover, or checks one. `request.wait` is ignored: see [`Client::follow`]. Where the
-    /// answer is lost it is asked for again, and started once.
+    /// Starts a switchover or runs its dry run. `request.wait` is ignored; see [`Client::follow`].
+    /// If the response is lost the request is retried, and the operation starts only once.
     pub async fn switchover(
         &mut self,
         mut request: v1::SwitchoverRequest,
@@ -252,7 +254,7 @@ impl Client {
         self.once(&request.cluster, request.dry_run, &request, call).await
     }
 
-    /// Starts a failover by hand, or checks one: as [`Client::switchover`].
+    /// Starts a manual failover or runs its dry run, like [`Client::switchover`].
     pub async fn failover(
         &mut self,
         mut request: v1::FailoverRequest,
@@ -263,7 +265,7 @@ impl Client {
         self.once(&request.cluster, request.dry_run, &request, call).await
     }
 
-    /// Starts a restart, or checks one: as [`Client::switchover`].
+    /// Starts a restart or runs its dry run, like [`Client::switchover`].
     pub async fn restart(
         &mut self,
         mut request: v1::RestartRequest,
@@ -274,7 +276,7 @@ impl Client {
         self.once(&request.cluster, request.dry_run, &request, call).await
     }
 
-    /// Has a standby copied anew, or checks that: as [`Client::switchover`].
+    /// Starts reinitializing a standby or runs the dry run, like [`Client::switchover`].
     pub async fn reinitialise(
         &mut self,
         mut request: v1::ReinitialiseRequest,
@@ -285,7 +287,8 @@ impl Client {
         self.once(&request.cluster, request.dry_run, &request, call).await
     }
 
-    /// Has a cluster go on from restored data, or checks that: as [`Client::switchover`].
+    /// Makes a cluster continue from restored data or runs the dry run, like
+    /// [`Client::switchover`].
     pub async fn restore(
         &mut self,
         mut request: v1::RestoreRequest,
@@ -296,7 +299,7 @@ impl Client {
         self.once(&request.cluster, request.dry_run, &request, call).await
     }
 
-    /// Has members read their configuration again.
+    /// Makes members reload their configuration.
     pub async fn reload(
         &mut self,
         mut request: v1::ReloadRequest,
@@ -316,7 +319,7 @@ impl Client {
         self.once(&request.cluster, false, &request, call).await
     }
 
-    /// Ends a pause.
+    /// Resumes a paused cluster.
     pub async fn resume(
         &mut self,
         mut request: v1::ResumeRequest,
@@ -326,7 +329,7 @@ impl Client {
         self.once(&request.cluster, false, &request, call).await
     }
 
-    /// Begins to take a member out of its cluster, or checks that.
+    /// Starts removing a member from its cluster, or runs the dry run.
     pub async fn remove_member(
         &mut self,
         mut request: v1::RemoveMemberRequest,
@@ -336,7 +339,7 @@ impl Client {
         self.once(&request.cluster, request.dry_run, &request, call).await
     }
 
-    /// Permits the name of a removed member again.
+    /// Allows the name of a removed member to be used again.
     pub async fn permit_member(
         &mut self,
         mut request: v1::PermitMemberRequest,
@@ -346,7 +349,7 @@ impl Client {
         self.once(&request.cluster, false, &request, call).await
     }
 
-    /// The operations that are under way or scheduled; with `ended` also those that are over.
+    /// Lists running and scheduled operations, and finished ones too if `ended` is set.
     pub async fn operations(
         &mut self,
         cluster: &str,
@@ -357,12 +360,12 @@ impl Client {
         self.ask(true, &request, call).await
     }
 
-    /// One operation; the latest for 0.
+    /// Returns an operation by ID, or the latest if `id` is 0.
     pub async fn get_operation(&mut self, cluster: &str, id: u64) -> Result<v1::Operation, Error> {
         self.operation(cluster, id, Instant::now() + self.limit).await
     }
 
-    /// Calls an operation off.
+    /// Cancels an operation.
     pub async fn cancel(
         &mut self,
         mut request: v1::CancelOperationRequest,
@@ -373,17 +376,17 @@ impl Client {
         Ok(answer.operation.unwrap_or_default())
     }
 
-    /// Longest time that a call takes.
+    /// Returns the call timeout.
     pub fn limit(&self) -> Duration {
         self.limit
     }
 
-    /// The nodes of the control plane.
+    /// Lists the nodes of the control plane.
     pub async fn list_nodes(&mut self) -> Result<v1::ListNodesResponse, Error> {
         self.read(|mut c| async move { c.list_nodes(v1::ListNodesRequest {}).await }).await
     }
 
-    /// Adds a node, or asks again for what one that is on its way in has to know.
+    /// Adds a node, or fetches the join information again for a node that is still joining.
     pub async fn add_node(
         &mut self,
         request: v1::AddNodeRequest,
@@ -391,7 +394,7 @@ impl Client {
         self.ask(false, &request, |mut c, request| async move { c.add_node(request).await }).await
     }
 
-    /// Removes a node. The removal goes on after the answer.
+    /// Starts removing a node. The removal continues after the response.
     pub async fn remove_node(
         &mut self,
         request: v1::RemoveNodeRequest,
@@ -400,8 +403,9 @@ impl Client {
             .await
     }
 
-    /// Changes a specification, or checks a change. Where the outcome was unclear it is looked for:
-    /// a change is made for one revision, so it cannot be made twice.
+    /// Updates a cluster spec or runs the dry run. If the outcome is unknown, reads the next
+    /// revision to see whether the update was applied. An update names its expected revision, so it
+    /// cannot be applied twice.
     pub async fn update_spec(
         &mut self,
         request: v1::UpdateSpecRequest,
@@ -418,18 +422,18 @@ impl Client {
             Ok(found) if with_flags(&found.spec) == with_flags(&request.spec) => {
                 Ok(v1::UpdateSpecResponse { revision: found.revision, changes: Vec::new() })
             }
-            // Not to find it proves nothing: it may still happen.
+            // Not finding the update proves nothing: it may still be applied.
             _ => Err(Error::UnknownOutcome { why }),
         }
     }
 
-    /// Waits for the end of an operation, whoever leads meanwhile. At the deadline it returns what
-    /// was known last, which then is still running.
+    /// Waits for an operation to finish, across leader changes. At the deadline it returns the last
+    /// known state, which is then still unfinished.
     pub async fn follow(&mut self, begun: v1::Operation) -> Result<v1::Operation, Error> {
         self.follow_to(begun, None::<fn(&v1::Operation)>).await
     }
 
-    /// The same, and tells how far it is, whenever it has looked.
+    /// Like [`Client::follow`], but reports the operation's state after each poll.
     pub async fn follow_with(
         &mut self,
         begun: v1::Operation,
@@ -452,7 +456,7 @@ impl Client {
             let look = end.min(Instant::now() + self.limit);
             match self.operation(&known.cluster, known.id, look).await {
                 Ok(operation) => known = operation,
-                // The leader of the moment may be gone: that is what an operation can do.
+                // The leader may be unavailable, possibly because of the operation itself.
                 Err(Error::NoLeader(_) | Error::Unreachable(_)) => {}
                 Err(error) => return Err(error),
             }
@@ -482,8 +486,8 @@ impl Client {
         Ok(answer.operation.unwrap_or_default())
     }
 
-    /// Makes a call that changes something, and whose request has a name. Where its outcome is unclear
-    /// it is made again, if whoever leads knows it by its name: it is done once.
+    /// Sends a change whose request has an ID. If the outcome is unknown and the leader
+    /// deduplicates by request ID, retries it; the change is applied only once.
     async fn once<R: Clone, T, F, Fut>(
         &mut self,
         cluster: &str,
@@ -503,16 +507,17 @@ impl Client {
             return Err(Error::UnknownOutcome { why });
         }
         match self.ask(true, request, call).await {
-            // The first one may have been heard.
+            // The first attempt may have been received.
             Err(Error::Unreachable(_) | Error::NoLeader(_)) => Err(Error::UnknownOutcome { why }),
             second => second,
         }
     }
 
-    /// Makes a call with a request: one that changes nothing may be made again, a change is sent once.
+    /// Makes a call with a request. A call without side effects may be retried; a change is sent
+    /// once.
     ///
     /// # Errors
-    /// [`Error::UnknownOutcome`] where a change was sent and not answered clearly.
+    /// [`Error::UnknownOutcome`] if a change was sent and got no definite response.
     pub async fn ask<R: Clone, T, F, Fut>(
         &mut self,
         harmless: bool,
@@ -549,7 +554,7 @@ impl Client {
                     continue;
                 }
                 asked.push(endpoint.clone());
-                // One that accepts and never answers must leave time for the others.
+                // An endpoint that accepts but never responds must leave time for the others.
                 let now = Instant::now();
                 let left = u32::try_from(to_ask.len()).unwrap_or(u32::MAX).saturating_add(2);
                 let share = (end.saturating_duration_since(now) / left).max(SHARE_MIN);
@@ -600,7 +605,7 @@ impl Client {
             if let Some(older) = older {
                 return Err(Error::Refused(older));
             }
-            // What was the leader may be gone: ask everybody the next time.
+            // The cached leader may be gone, so try all endpoints next time.
             self.leader = None;
             let Some(refusal) = refusal else { return Err(Error::Unreachable(silent)) };
             if Instant::now() + PAUSE >= end {
@@ -610,8 +615,8 @@ impl Client {
         }
     }
 
-    /// The controllers that can be asked through the socket of a node which does not know the leader, since
-    /// it has no controller of its own, say.
+    /// Returns endpoints for the controllers, reached through the Unix socket of a node that does
+    /// not know the leader, for example because it runs no controller.
     async fn others(&mut self, endpoint: &str, end: Instant) -> Vec<String> {
         if !endpoint.starts_with(SOCKET) || endpoint.contains(BEYOND) {
             return Vec::new();
@@ -652,8 +657,8 @@ impl Client {
         Ok(ControlPlaneClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX))
     }
 
-    /// What an error means for the call. An error without our details comes from the connection,
-    /// or from something between: a change may have happened then.
+    /// Decides how to proceed after an error. An error without Quorate's details comes from the
+    /// connection or an intermediary, so a change may have been applied.
     fn judge(&mut self, nature: Nature, endpoint: &str, status: &Status) -> Next {
         let refusal = refused(endpoint, status);
         let Some(info) = refusal.infos.first() else {
@@ -682,11 +687,11 @@ impl Client {
     }
 }
 
-/// Gives a request a name that no other has, where the caller gave none.
+/// Generates a unique request ID unless the caller supplied one.
 fn name(id: &mut String) {
     if id.is_empty() {
         let mut bytes = [0; 16];
-        // Where there are none, the time is still its own.
+        // If no random bytes are available, the timestamp still distinguishes the ID.
         let _ = getrandom::fill(&mut bytes);
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         *id = format!("{:x}-{:032x}", now.as_nanos(), u128::from_ne_bytes(bytes));

@@ -1,6 +1,4 @@
-//! `host:port`, as it is written in a configuration.
-//!
-//! Owns [`Address`]. Imports the domain's parse error only.
+//! Parsing and validation of `host:port` addresses in the configuration.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
@@ -11,7 +9,7 @@ use quorate_types::ParseError;
 const RULE: &str = "host:port with an IPv4 address, a host name, or an IPv6 address in brackets, \
                     and a port from 1 to 65535";
 
-/// A TCP address that others are told: an IP address or a host name, and a port.
+/// An advertised TCP address: an IP address or host name, and a port.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Address {
     host: String,
@@ -29,7 +27,7 @@ impl Address {
         self.port
     }
 
-    /// The host as an IP address, where it is one.
+    /// Returns the host as an IP address, or `None` if it is a name.
     pub fn ip(&self) -> Option<IpAddr> {
         self.host.parse().ok()
     }
@@ -39,14 +37,14 @@ impl Address {
         self.host == "localhost" || self.ip().is_some_and(|ip| ip.is_loopback())
     }
 
-    /// True for `0.0.0.0` and `[::]`: good for listening, meaningless for a peer.
+    /// True for `0.0.0.0` and `[::]`, which are valid for listening but meaningless to a peer.
     pub fn is_unspecified(&self) -> bool {
         self.ip().is_some_and(|ip| ip.is_unspecified())
     }
 }
 
-/// A host name by RFC 1123: labels of letters, digits and `-`. Names that end in a number are
-/// refused, since they are mistyped IPv4 addresses.
+/// Checks for an RFC 1123 host name: labels of letters, digits and `-`. A numeric last label is
+/// refused as a mistyped IPv4 address.
 fn is_host_name(host: &str) -> bool {
     let label = |l: &str| {
         (1..=63).contains(&l.len())

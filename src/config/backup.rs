@@ -1,4 +1,4 @@
-//! The section `[backup]`: in the file of a node, or in one of its own on a host that only restores.
+//! Section `[backup]`, in a node's configuration or in a separate file on a restore-only host.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -9,72 +9,73 @@ use crate::place::{Place, problems as of_places};
 use crate::reader::Section;
 use crate::{Error, Problem};
 
-/// Where backups of this node's members go, and when.
+/// Repositories, schedule and retention for the backups of this node's members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Backup {
-    /// One site or two.
+    /// The backup repositories, at most two.
     pub sites: Vec<Place>,
-    /// How many of them have to have something before it counts as written.
+    /// Number of repositories that must store an object before it counts as written.
     pub write_sites: usize,
-    /// Time between two WAL uploads while clients write.
+    /// Interval between WAL uploads while clients write.
     pub archive_interval: Duration,
-    /// Time between two base backups; `None` for none but those that somebody orders.
+    /// Interval between base backups; `None` for manual backups only.
     pub every_hours: Option<u64>,
-    /// How far back every moment can be reached.
+    /// Length of the point-in-time recovery window.
     pub keep_days: u64,
-    /// How many of the newest backups are kept, with all WAL since the oldest of them.
+    /// Number of newest backups to keep, with all WAL since the oldest of them.
     pub keep_backups: usize,
-    /// For how many weeks the last backup of the week is kept.
+    /// Number of weeks for which the last backup of the week is kept.
     pub keep_weekly: usize,
-    /// The same for months.
+    /// Number of months for which the last backup of the month is kept.
     pub keep_monthly: usize,
-    /// The same for years.
+    /// Number of years for which the last backup of the year is kept.
     pub keep_yearly: usize,
-    /// Most of the log that a member keeps for sites that are away; without, what its disk has room for.
+    /// Maximum WAL that a member retains for unreachable repositories; `None` is limited only by
+    /// disk space.
     pub log_bytes_max: Option<u64>,
-    /// Bytes that a base backup reads in a second, at most.
+    /// Maximum read rate of a base backup.
     pub bytes_per_second_max: Option<u64>,
-    /// How many threads a backup or a restore has.
+    /// Number of threads for a backup or restore.
     pub threads: usize,
-    /// Time between two restores that are tried; `None` for none but those that somebody orders.
+    /// Interval between test restores; `None` for manual ones only.
     pub verify_days: Option<u64>,
-    /// What a restored server is asked then: an error or `false` means that something is wrong.
+    /// Query to run after a test restore. An error or `false` fails the test.
     pub verify_query: Option<String>,
-    /// In which database.
+    /// Database in which the verification query runs.
     pub verify_database: String,
-    /// The operator's own command for base backups, which runs as often as ours would.
+    /// The operator's custom base backup command, run on the base backup schedule.
     pub command: Option<String>,
-    /// After so many hours it is ended.
+    /// Timeout of the custom command, after which it is terminated.
     pub command_hours_max: u64,
-    /// How the operator's tool makes the data of a member.
+    /// Commands that restore a member's data with the operator's own tool.
     pub restore: Option<RestoreCommands>,
-    /// A file with the key as it was printed, where the backups are of another control plane.
+    /// File with the printed encryption key, for backups of another control plane.
     pub key_file: Option<PathBuf>,
 }
 
-/// The commands by which a tool of the operator's gives a backup back.
+/// Commands that restore a backup with an external tool.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RestoreCommands {
-    /// Puts the newest base backup into the directory `$QUORATE_DATA`.
+    /// Restores the newest base backup into the directory `$QUORATE_DATA`.
     pub files: String,
-    /// Fetches the file `%f` of the log to `%p`.
+    /// Fetches the WAL file `%f` to `%p`.
     pub log: String,
 }
 
-/// The file of a host without a node, for a restore there.
+/// Configuration of a restore-only host, which runs no node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupHost {
-    /// Where backups are.
     pub backup: Backup,
-    /// The secret of the control plane, which opens them. Without it the key has to be typed.
+    /// File with the control plane's secret, which decrypts the backups. Without it the encryption
+    /// key must be entered.
     pub secret_file: Option<PathBuf>,
 }
 
 impl BackupHost {
-    /// Reads and validates the file at `path`; `None` where it is the file of a node.
+    /// Reads and validates the file at `path`. Returns `None` if it is a node's configuration.
     ///
     /// # Errors
-    /// As [`crate::Config::load`].
+    /// As [`super::Config::load`].
     pub fn load(path: &Path) -> Result<Option<Self>, Error> {
         let unread = |source| Error::Read { file: path.to_path_buf(), source };
         let text = std::fs::read_to_string(path).map_err(unread)?;
@@ -95,7 +96,7 @@ impl BackupHost {
     }
 }
 
-/// Reads the section. Relative paths are meant from `base`.
+/// Reads the `[backup]` section. Relative paths are resolved against `base`.
 pub(super) fn read(mut s: Section, base: &Path, problems: &mut Vec<Problem>) -> Option<Backup> {
     let sections = s.tables("site");
     let command = s.text("command", "\"pgbackrest --stanza=main backup\"");
@@ -162,7 +163,8 @@ pub(super) fn read(mut s: Section, base: &Path, problems: &mut Vec<Problem>) -> 
     })
 }
 
-/// Files without their log make no server, so both commands are there or none is.
+/// Reads the restore commands. Both or neither must be set, because a base backup is useless
+/// without its WAL.
 fn read_restore(s: &mut Section) -> Option<RestoreCommands> {
     let files = s.text("restore_files_command", "\"wal-g backup-fetch $QUORATE_DATA LATEST\"");
     let log = s.text("restore_log_command", "\"wal-g wal-fetch %f %p\"");

@@ -1,6 +1,4 @@
-//! Rules between the sections of a configuration.
-//!
-//! Owns uniqueness, relations and warnings. Imports domain types and the siblings only.
+//! Validation across configuration sections: uniqueness, consistency and warnings.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -14,7 +12,7 @@ use quorate_types::ClusterName;
 use crate::secret::read_private;
 use crate::{Config, Problem, Proxy, Role, Tls};
 
-/// Refuses the second of every pair that must differ.
+/// Reports each value that duplicates an earlier one.
 pub(super) struct Unique<K> {
     what: &'static str,
     mend: &'static str,
@@ -36,13 +34,13 @@ impl<K: Ord + Display> Unique<K> {
     }
 }
 
-/// Names, numbers, addresses, ports and directories that must not occur twice.
+/// Checks that names, IDs, addresses, ports and directories are unique.
 pub(super) fn uniqueness(config: &Config, problems: &mut Vec<Problem>) {
     let mut ids = Unique::new("id", "give every controller its own id");
     let mut names = Unique::new("name", "give every controller its own name");
     let mut addresses = Unique::new("address", "give every controller its own address");
     for (i, c) in config.controllers.iter().enumerate() {
-        // By number: names may be what is doubled.
+        // Identify the section by number, because its name may be the duplicate.
         let key = |k: &str| format!("controller[#{}].{k}", i + 1);
         ids.add(c.id, key("id"), problems);
         names.add(&c.name, key("name"), problems);
@@ -89,12 +87,12 @@ pub(super) fn uniqueness(config: &Config, problems: &mut Vec<Problem>) {
     }
 }
 
-/// What listens on this machine.
+/// Returns a uniqueness check for the ports of this machine.
 pub(super) fn ports() -> Unique<u16> {
     Unique::new("port", "give every server on this node its own port")
 }
 
-/// Ports and clusters of a proxy.
+/// Checks that the proxy's ports and cluster names are unique.
 pub(super) fn proxy_ports(proxy: &Proxy, ports: &mut Unique<u16>, problems: &mut Vec<Problem>) {
     let mut names = Unique::new("name", "write one section for each cluster");
     for (i, cluster) in proxy.clusters.iter().enumerate() {
@@ -105,8 +103,8 @@ pub(super) fn proxy_ports(proxy: &Proxy, ports: &mut Unique<u16>, problems: &mut
     }
 }
 
-/// A PGDATA is replaced as a whole, so nothing else may be in it, and it in no other PGDATA. It may
-/// lie below the node's own directories.
+/// Checks that a PGDATA contains no other configured directory and is not inside another PGDATA,
+/// because it is replaced as a whole. It may be inside the node's own directories.
 fn data_dir(dir: &Path, key: String, others: &[(String, &Path)], problems: &mut Vec<Problem>) {
     for (other_key, other) in others {
         let of_node = other_key.starts_with("node.");
@@ -125,7 +123,7 @@ fn data_dir(dir: &Path, key: String, others: &[(String, &Path)], problems: &mut 
     }
 }
 
-/// What one section says of another.
+/// Checks that the sections are consistent with each other.
 pub(super) fn relations(config: &Config, problems: &mut Vec<Problem>) {
     controllers(config, problems);
     members(config, problems);
@@ -133,7 +131,7 @@ pub(super) fn relations(config: &Config, problems: &mut Vec<Problem>) {
     proxy(config, problems);
 }
 
-/// Who follows another data centre gets the log from the backups.
+/// Checks that standby cluster members have a repository to get WAL from.
 fn followers(config: &Config, problems: &mut Vec<Problem>) {
     if config.backup.as_ref().is_some_and(|backup| !backup.sites.is_empty()) {
         return;
@@ -223,7 +221,8 @@ fn controllers(config: &Config, problems: &mut Vec<Problem>) {
             refuse("node.advertise", &node.advertise, problem, "correct one of them");
         }
     }
-    // Other machines cannot reach a loopback address, so a mixture can never work.
+    // Other machines cannot reach a loopback address, so mixing it with other addresses can never
+    // work.
     let loopback = config.controllers.iter().find(|c| c.address.is_loopback());
     let outside = config.controllers.iter().find(|c| !c.address.is_loopback());
     if let (Some(l), Some(o)) = (loopback, outside) {
@@ -257,7 +256,7 @@ fn members(config: &Config, problems: &mut Vec<Problem>) {
             problems.push(Problem::new(key, &m.cluster, "is not a cluster of this file", mend));
             continue;
         };
-        // A member that joins later must not take the slot of one that is there.
+        // A member that joins later must not take an existing member's slot.
         let slot = m.name.slot_name();
         let twin =
             cluster.bootstrap_members.iter().find(|b| **b != m.name && b.slot_name() == slot);
@@ -269,8 +268,8 @@ fn members(config: &Config, problems: &mut Vec<Problem>) {
     }
 }
 
-/// The addresses of a `listen_addresses` that this machine does not have. PostgreSQL starts without
-/// them, and does not listen there until its next start. May wait for names to be resolved.
+/// Returns the entries of `listen_addresses` that this machine does not have. PostgreSQL starts
+/// without them and does not listen there until its next start. May block on name resolution.
 pub fn absent_addresses(list: &str) -> Vec<String> {
     let absent = |host: &&str| match (*host, 0).to_socket_addrs() {
         Ok(mut targets) => targets.all(|target| {
@@ -283,7 +282,7 @@ pub fn absent_addresses(list: &str) -> Vec<String> {
     all.filter(absent).map(str::to_owned).collect()
 }
 
-/// What is wrong with the files of a certificate, which have these keys.
+/// Checks the files of a certificate. `cert` and `key` are their option names, for messages.
 pub(super) fn absent_files(tls: &Tls, [cert, key]: [&str; 2]) -> Vec<Problem> {
     let mut out: Vec<Problem> = read_private(&tls.key, key).err().into_iter().collect();
     if let Err(error) = std::fs::File::open(&tls.cert) {
@@ -294,9 +293,10 @@ pub(super) fn absent_files(tls: &Tls, [cert, key]: [&str; 2]) -> Vec<Problem> {
     out
 }
 
-/// What this machine lacks, and PostgreSQL starts without.
+/// Returns warnings about files and addresses that this machine lacks but that do not prevent
+/// startup.
 pub fn machine_warnings(config: &Config) -> Vec<Problem> {
-    // The node starts without it, and shows its own.
+    // Without these files the node starts and presents its own certificate.
     let own = config.tls.iter().flat_map(|tls| absent_files(tls, ["tls.cert", "tls.key"]));
     let mut out: Vec<Problem> = own.collect();
     out.extend(config.proxy.iter().flat_map(Proxy::machine_warnings));
@@ -314,7 +314,7 @@ pub fn machine_warnings(config: &Config) -> Vec<Problem> {
     out
 }
 
-/// What is allowed and may still be a mistake.
+/// Returns warnings for settings that are allowed but may be mistakes.
 pub(super) fn warnings(config: &Config) -> Vec<Problem> {
     let mut out: Vec<Problem> = crate::http::warning(config).into_iter().collect();
     let mut warn = |key: String, value: &dyn Display, problem: String, mend: &str| {
@@ -361,7 +361,7 @@ mod unit {
 
     #[test]
     fn addresses_that_are_not_here_are_found() {
-        // Kept for documentation (RFC 5737): no machine has it.
+        // This address is reserved for documentation (RFC 5737), so no machine has it.
         assert_eq!(absent_addresses("127.0.0.1, 192.0.2.10"), ["192.0.2.10"]);
         assert!(absent_addresses("*").is_empty() && absent_addresses("").is_empty());
     }

@@ -3,17 +3,16 @@
 use std::net::IpAddr;
 use std::str::FromStr;
 
-/// A range of addresses.
+/// An IP network in CIDR notation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Network {
-    /// One of them.
+    /// Any address in the network.
     pub address: IpAddr,
-    /// How many of its first bits all of them have.
+    /// Prefix length.
     pub bits: u8,
 }
 
 impl Network {
-    /// Whether an address is in it.
     pub fn has(&self, address: IpAddr) -> bool {
         let (own, other, length) = match (self.address.to_canonical(), address.to_canonical()) {
             (IpAddr::V4(a), IpAddr::V4(b)) => (a.to_bits().into(), b.to_bits().into(), 32),

@@ -1,37 +1,28 @@
-//! Why a configuration file was refused, in a form that the operator can act on.
+//! Errors from loading a configuration file, phrased so that the operator can act on them.
 
 use std::path::PathBuf;
 
 use crate::Problem;
 
-/// Why a configuration file was refused.
+/// Error from loading a configuration file.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The file cannot be read.
     #[error("{}: cannot be read: {source}. To mend it: give the path of a file that this user can read", file.display())]
-    Read {
-        /// The configuration file.
-        file: PathBuf,
-        /// What the system said.
-        source: std::io::Error,
-    },
-    /// The file is not TOML.
+    Read { file: PathBuf, source: std::io::Error },
     #[error("{}:{line}:{column}: not valid TOML: {problem}. To mend it: correct this line", file.display())]
     Syntax {
-        /// The configuration file.
         file: PathBuf,
         /// Line, counted from 1.
         line: usize,
         /// Column in bytes, counted from 1.
         column: usize,
-        /// What the parser said.
+        /// The parser's message.
         problem: String,
     },
-    /// The file is TOML, but not a configuration that is safe to run. Carries every problem that
-    /// was found, in the order of the file's sections.
+    /// The file is valid TOML but not a safe configuration. Contains every problem found, in
+    /// section order.
     #[error("{}", list(file, problems))]
     Invalid {
-        /// The configuration file.
         file: PathBuf,
         /// At least one problem.
         problems: Vec<Problem>,
@@ -39,7 +30,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// The problems of the file's content; empty where it could not be read or parsed.
+    /// Returns the validation problems; empty if the file could not be read or parsed.
     pub fn problems(&self) -> &[Problem] {
         match self {
             Error::Invalid { problems, .. } => problems,

@@ -1,4 +1,4 @@
-//! Programs that are run when a member's role changes: section `[hooks]`, or `[member.hooks]`.
+//! Sections `[hooks]` and `[member.hooks]`: programs that run when a member's role changes.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -8,11 +8,12 @@ use nix::unistd::{User, geteuid};
 use crate::reader::Section;
 use crate::{Config, Member, Problem, RUN_AS_DEFAULT};
 
-/// How long a hook may run where nothing is said, in milliseconds.
+/// Default timeout of a hook, in milliseconds.
 const TIMEOUT_MS: u64 = 10_000;
-/// The same for the one that a promotion waits for: each second of it is one without a primary.
+/// Default timeout of the `before_promotion` hook. It is short because the cluster has no primary
+/// meanwhile.
 const BEFORE_PROMOTION_TIMEOUT_MS: u64 = 2_000;
-/// Longest time that a promotion waits for a hook, in milliseconds.
+/// Maximum configurable timeout of the `before_promotion` hook, in milliseconds.
 pub const BEFORE_PROMOTION_TIMEOUT_MS_MAX: u64 = 20_000;
 
 /// The hooks of a member. Every path is absolute.
@@ -23,16 +24,17 @@ pub struct Hooks {
     pub on_role_change: Option<PathBuf>,
     /// Run before a promotion, which waits for it: `<program> cluster member epoch`.
     pub before_promotion: Option<PathBuf>,
-    /// Whether the member gives the epoch up where that fails; without, it is promoted all the same.
+    /// Whether the member abandons the epoch if `before_promotion` fails. Otherwise it is promoted
+    /// anyway.
     pub before_promotion_required: bool,
-    /// How long the promotion waits for it; milliseconds.
+    /// Timeout of `before_promotion`.
     pub before_promotion_timeout_ms: u64,
-    /// Run once, on the member that made the first data directory, as soon as that takes writes:
+    /// Run once, on the member that created the first data directory, as soon as it accepts writes:
     /// `<program> cluster member connection-string`.
     pub after_bootstrap: Option<PathBuf>,
-    /// How long the others may run; milliseconds.
+    /// Timeout of the other hooks.
     pub timeout_ms: u64,
-    /// The user that they run as; `None` for the one that PostgreSQL runs as.
+    /// The user that hooks run as; `None` for the user that PostgreSQL runs as.
     pub run_as: Option<String>,
 }
 
@@ -51,7 +53,7 @@ impl Default for Hooks {
 }
 
 impl Hooks {
-    /// Key and path of each that is set.
+    /// Returns the option name and path of each configured hook.
     fn each(&self) -> impl Iterator<Item = (&'static str, &Path)> {
         [
             ("on_role_change", &self.on_role_change),
@@ -63,7 +65,7 @@ impl Hooks {
     }
 }
 
-/// Reads a section.
+/// Reads a hooks section.
 pub(super) fn read(mut s: Section, problems: &mut Vec<Problem>) -> Hooks {
     let mut program = |key: &'static str| {
         let text = s.text(key, "\"/etc/quorate/hooks/program\"")?;
@@ -101,8 +103,8 @@ pub(super) fn read(mut s: Section, problems: &mut Vec<Problem>) -> Hooks {
     }
 }
 
-/// What the machine says of the hooks of all members: each is a program that its user can run and
-/// that nobody else can change.
+/// Checks that every hook is a program that its user can execute and that other users cannot
+/// modify.
 pub(super) fn check_machine(config: &Config) -> Vec<Problem> {
     let mut problems = Vec::new();
     for member in &config.members {
@@ -126,8 +128,8 @@ pub(super) fn check_machine(config: &Config) -> Vec<Problem> {
 
 type Refusal = (String, String);
 
-/// The user that the hooks run as; `None` for ourselves under a number without a name, and where
-/// the member's own user is unknown, which is another problem.
+/// Resolves the user that hooks run as. Returns `None` if the current UID has no name, or if the
+/// member's own user is unknown, which is reported separately.
 fn user(member: &Member) -> Result<Option<User>, Refusal> {
     let root = geteuid().is_root();
     let name = match (&member.hooks.run_as, &member.run_as, root) {
@@ -153,7 +155,7 @@ fn user(member: &Member) -> Result<Option<User>, Refusal> {
     }
 }
 
-/// Why a program is not run. By the mode bits; access lists are not looked at.
+/// Returns the reason why a hook program must not be run, if any. Checks mode bits only, not ACLs.
 fn unfit(path: &Path, user: Option<&User>) -> Option<Refusal> {
     let refuse = |problem: String, mend: String| Some((problem, mend));
     let meta = match std::fs::metadata(path) {

@@ -1,4 +1,4 @@
-//! The section `[http]`: where health checks and metrics are answered.
+//! Section `[http]`: the listener for health checks and metrics.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -6,24 +6,24 @@ use crate::read::is_host;
 use crate::reader::Section;
 use crate::{Config, Problem};
 
-/// The port that tools made for Patroni ask.
+/// Default HTTP port, the one that tools written for Patroni use.
 pub const HTTP_PORT: u16 = 8008;
 
-/// What a node answers over HTTP.
+/// Settings of a node's HTTP server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Http {
-    /// Where; `None` for nowhere.
+    /// Listen address; `None` disables the server.
     pub listen: Option<SocketAddr>,
-    /// Whether the operator has said so.
+    /// Whether `listen` was set explicitly.
     pub given: bool,
-    /// Names of the node by which browsers and programs may read more than health, beside those that it
-    /// is known by anyway.
+    /// Additional host names of the node under which clients may read more than health checks.
     pub names: Vec<String>,
-    /// Whether everybody may read the cluster and what it was asked to be though the control API is closed.
+    /// Whether cluster status and configuration are readable without authentication even if the
+    /// control API is closed.
     pub open: bool,
 }
 
-/// Reads the section. It listens on `host` where it does not say.
+/// Reads the `[http]` section. The default listen address is `host`.
 pub(super) fn read(mut s: Section, host: IpAddr, problems: &mut Vec<Problem>) -> Http {
     let text = s.text("listen", "\"0.0.0.0:8008\"");
     let given = text.is_some();
@@ -49,7 +49,8 @@ pub(super) fn read(mut s: Section, host: IpAddr, problems: &mut Vec<Problem>) ->
     Http { listen, given, names, open }
 }
 
-/// A port that nobody asked for is left to who has it: what ran before goes on running.
+/// Disables the HTTP server if its default port is used by another configured server, so that an
+/// existing configuration keeps working.
 pub(super) fn give_way(config: &mut Config) {
     let members = config.members.iter();
     let of_members =
@@ -61,7 +62,7 @@ pub(super) fn give_way(config: &mut Config) {
     }
 }
 
-/// What becomes of that.
+/// Returns a warning if the HTTP server was disabled because its default port is taken.
 pub(super) fn warning(config: &Config) -> Option<Problem> {
     let gave_way = !config.http.given && config.http.listen.is_none();
     let problem = "is missing, and its default is the port of another server here: there are no health \

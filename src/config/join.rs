@@ -1,8 +1,9 @@
-//! The join file: what a new node is given to come into a control plane.
+//! The join file with which a new node enters a control plane, and the node configuration generated
+//! from it.
 //!
-//! Owns its form, and the configuration that is made of it. It holds a token with which the node gets the
-//! shared secret, once; one that is made while a node runs an older version holds the secret itself. So it
-//! is a secret: mode 0600, and to be removed once the node runs.
+//! The file holds a single-use token with which the node fetches the shared secret. If it was
+//! created while any node ran an older version, it holds the secret itself. Either way it is
+//! confidential: it has mode 0600 and should be removed once the node runs.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -14,32 +15,32 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Address, Learned, secret};
 
-/// What a join file says. Its `Debug` hides the secret.
+/// Contents of a join file. `Debug` omits the secret.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JoinFile {
     /// Name of the control plane.
     pub control_plane: String,
-    /// The shared secret, as it stands in the secret file.
+    /// The shared secret, as stored in the secret file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<String>,
-    /// With this the node gets it.
+    /// Single-use token with which the node fetches the shared secret.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
-    /// The certificate by which the new node knows the others, as PEM.
+    /// The CA certificate, as PEM, with which the new node authenticates the others.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub authority: Option<String>,
-    /// After this the node is not added any more; milliseconds since 1970.
+    /// Time after which the node can no longer join, in milliseconds since 1970.
     pub expires_unix_ms: u64,
     /// The new node.
     pub node: JoiningNode,
-    /// Times of section `[raft]`.
+    /// Timing options of section `[raft]`.
     #[serde(default)]
     pub raft: BTreeMap<String, u64>,
-    /// Times of section `[timing]`.
+    /// Options of section `[timing]`.
     #[serde(default)]
     pub timing: BTreeMap<String, u64>,
-    /// The controllers that are there.
+    /// The existing controllers.
     pub controller: Vec<Learned>,
 }
 
@@ -56,73 +57,59 @@ impl std::fmt::Debug for JoinFile {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JoiningNode {
-    /// Its id in the Raft group; 0 for one that does not vote.
+    /// Raft node ID; 0 for a node that does not vote.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub id: u64,
-    /// Its name.
     pub name: String,
-    /// `host:port` where the others reach it.
+    /// The `host:port` at which other nodes reach this one.
     pub address: String,
-    /// Its roles.
     pub roles: Vec<String>,
 }
 
-#[allow(clippy::trivially_copy_pass_by_ref)] // serde's form
+#[allow(clippy::trivially_copy_pass_by_ref)] // the signature that serde requires
 fn is_zero(id: &u64) -> bool {
     *id == 0
 }
 
-/// What the machine says for itself.
+/// Local settings of the joining machine, which the join file does not contain.
 #[derive(Debug, Clone)]
 pub struct JoinPlaces {
-    /// Where the configuration is written.
+    /// Path to which the configuration is written.
     pub config: PathBuf,
-    /// Where the secret is written.
+    /// Path to which the secret is written.
     pub secret: PathBuf,
     /// The node's data directory.
     pub data_dir: PathBuf,
-    /// Where it listens; by default its address, where that is an IP address, else all of the
-    /// machine's with the port of the address.
+    /// Listen address. Defaults to the node's address if that is an IP address, else to all
+    /// interfaces with the same port.
     pub listen: Option<SocketAddr>,
-    /// Further sections, such as `[[cluster]]` and `[[member]]`.
+    /// Additional sections, such as `[[cluster]]` and `[[member]]`.
     pub sections: String,
 }
 
-/// Why a join file cannot be used. The secret is never shown.
+/// Error from loading a join file. It never contains the secret.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    /// It cannot be read, or others can read it too.
+    /// The file cannot be read, or is accessible to other users.
     #[error("{0}")]
     File(crate::Problem),
-    /// It is no join file.
     #[error("{file}: this is no join file of `hactl node add`: {problem}")]
-    Syntax {
-        /// Which.
-        file: PathBuf,
-        /// What is wrong.
-        problem: String,
-    },
-    /// A value in it is wrong.
+    Syntax { file: PathBuf, problem: String },
+    /// A field has an invalid value.
     #[error("{file}: {field}: {problem}")]
-    Field {
-        /// Which file.
-        file: PathBuf,
-        /// Which field.
-        field: &'static str,
-        /// What is wrong.
-        problem: String,
-    },
+    Field { file: PathBuf, field: &'static str, problem: String },
 }
 
 impl JoinFile {
-    /// Reads and checks a join file.
+    /// Reads and validates a join file.
     ///
     /// # Errors
-    /// It cannot be read, others have rights on it, or its content makes no sense.
+    /// The file cannot be read, is accessible to other users, or is invalid.
     pub fn load(path: &Path) -> Result<Self, JoinError> {
         let text = secret::read_private(path, "--file").map_err(JoinError::File)?;
         let file = || path.to_owned();
-        // The parser's message shows no value; the line that it could show may hold the secret.
+        // Use only the parser's message, which shows no value. The source line may contain the
+        // secret.
         let join: Self = toml::from_str(&text).map_err(|e| JoinError::Syntax {
             file: file(),
             problem: e.message().trim().replace('\n', ", "),
@@ -151,7 +138,7 @@ impl JoinFile {
         Ok(join)
     }
 
-    /// The text of the file.
+    /// Serializes the join file.
     ///
     /// # Errors
     /// Never for values that came from a control plane.
@@ -167,7 +154,7 @@ impl JoinFile {
         ))
     }
 
-    /// The configuration of the new node.
+    /// Generates the configuration file of the new node.
     pub fn config_text(&self, places: &JoinPlaces) -> String {
         let text = |s: &str| toml::Value::String(s.to_owned()).to_string();
         let path = |p: &Path| text(&p.to_string_lossy());

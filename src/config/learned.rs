@@ -1,8 +1,8 @@
-//! The controllers that this node has heard of: kept beside its data, so that a restart finds a
-//! group that has changed since the configuration file was written.
+//! On-disk cache of the known controllers, so that a restarted node finds a Raft group that has
+//! changed since its configuration file was written.
 //!
-//! Owns the file and its form. It is no secret and no authority: a controller with a store has its
-//! membership from there, everybody else asks these addresses beside those of the file.
+//! The cache is neither secret nor authoritative. A controller with a Raft store takes the
+//! membership from that store. Other nodes try these addresses in addition to the configured ones.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,15 +10,15 @@ use std::path::{Path, PathBuf};
 use quorate_host::small_file;
 use serde::{Deserialize, Serialize};
 
-/// Its name in the data directory of the node.
+/// File name of the cache in the node's data directory.
 pub const LEARNED_FILE: &str = "controllers.toml";
 
-/// One controller that was heard of.
+/// ID, name and address of a known controller.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Learned {
-    /// Its id in the Raft group.
+    /// Raft node ID.
     pub id: u64,
-    /// Its node's name.
+    /// Node name.
     pub name: String,
     /// `host:port`.
     pub address: String,
@@ -30,15 +30,14 @@ struct Content {
     controller: Vec<Learned>,
 }
 
-/// Where it is kept.
 pub fn learned_path(data_dir: &Path) -> PathBuf {
     data_dir.join(LEARNED_FILE)
 }
 
-/// What is kept in the node's data directory; nothing where there is none yet.
+/// Reads the cached controllers; empty if there is no cache yet.
 ///
 /// # Errors
-/// The file cannot be read, or is none of ours.
+/// The file cannot be read or is malformed.
 pub fn read_learned(data_dir: &Path) -> io::Result<Vec<Learned>> {
     let Some(text) = small_file::read(&learned_path(data_dir))? else { return Ok(Vec::new()) };
     let content: Content = toml::from_str(&text)
@@ -46,7 +45,7 @@ pub fn read_learned(data_dir: &Path) -> io::Result<Vec<Learned>> {
     Ok(content.controller)
 }
 
-/// Keeps `controllers`, unless that is what is kept.
+/// Writes `controllers` to the cache unless it is already up to date.
 ///
 /// # Errors
 /// The file cannot be written.

@@ -1,14 +1,15 @@
-//! The configuration of a node: one TOML file, read and validated once, before anything starts.
+//! Node configuration: one TOML file, read and validated once before anything starts.
 //!
-//! Owns the file format, its rules, and what is derived from the shared secret. What is asked of a
-//! cluster is read into the domain's `ClusterSpec` and judged there. Units are in the names: `_ms`
-//! are milliseconds, `_bytes` bytes.
+//! This crate defines the file format, its rules, and the values derived from the shared secret.
+//! Cluster settings are read into the domain's `ClusterSpec` and validated there. Option names
+//! carry their unit: `_ms` is milliseconds, `_bytes` is bytes.
 //!
-//! Two steps, both collect every problem instead of stopping at the first:
-//! - [`Config::load`] judges the text alone. The same file gives the same answer on every machine.
-//! - [`check_machine`] judges what only the machine shows: rights, users, lengths of socket paths.
+//! Validation has two steps. Both collect every problem instead of stopping at the first:
+//! - [`Config::load`] checks only the text. The same file gives the same result on every machine.
+//! - [`check_machine`] checks what depends on the machine: permissions, users and socket path
+//!   lengths.
 //!
-//! Relative paths are meant from the directory of the configuration file.
+//! Relative paths are resolved against the directory of the configuration file.
 
 mod address;
 mod backup;
@@ -70,44 +71,45 @@ pub use quorate_domain::specification::{
 use quorate_domain::state::ClusterSpec;
 use quorate_types::{ClusterName, MemberName, NodeId, NodeName, Tags};
 
-/// Longest path of a Unix socket, in bytes: `sun_path` has 108, one of them ends the text
-/// (manual page unix(7)).
+/// Maximum length of a Unix socket path in bytes: `sun_path` has 108, including the terminating NUL
+/// (see unix(7)).
 pub const SOCKET_PATH_BYTES_MAX: usize = 107;
 
-/// The user that PostgreSQL runs as where `hanode` is started as root and `run_as` is not given.
+/// The user that PostgreSQL runs as if `hanode` is started as root and `run_as` is not set.
 pub const RUN_AS_DEFAULT: &str = "postgres";
 
-/// What the process for backups says of a member, in the directory where its agent remembers things.
+/// Name of the status file that the backup process writes to a member's state directory.
 pub const BACKUP_NOTE: &str = "backup.json";
-/// The same of the operator's own command for base backups.
+/// Name of the status file for the operator's custom base backup command.
 pub const COMMAND_NOTE: &str = "backup-command.json";
 
-/// What a node does.
+/// A role of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// Votes in the Raft group and, as its leader, decides.
+    /// Votes in the Raft group, and makes decisions while it is the leader.
     Controller,
     /// Runs members of clusters.
     Agent,
-    /// Leads clients to the right PostgreSQL.
+    /// Routes client connections to the right PostgreSQL server.
     Proxy,
 }
 
 /// Format of the log on standard error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
-/// What is done where the kernel gives no proof that a whole process tree ends.
+/// Policy for hosts whose kernel cannot guarantee that a whole process tree terminates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fencing {
-    /// Such a member never gets a lease.
+    /// A member on such a host never gets a lease.
     Required,
-    /// It does, and status shows it: two primaries are possible for a time.
+    /// The member gets a lease, and the status shows the weaker fencing. Two primaries are briefly
+    /// possible.
     BestEffort,
 }
 
@@ -118,136 +120,135 @@ pub struct Node {
     pub name: NodeName,
     /// At least one role.
     pub roles: BTreeSet<Role>,
-    /// Where the gRPC server listens.
+    /// Listen address of the gRPC server.
     pub listen: SocketAddr,
-    /// The same as others reach it.
+    /// The address at which other nodes reach the gRPC server.
     pub advertise: Address,
-    /// Directory of the Raft store and of the records of members.
+    /// Directory of the Raft store and of member state.
     pub data_dir: PathBuf,
-    /// Directory of sockets and of the directories of guards; `<data_dir>/run` if not given.
+    /// Directory for sockets and guard directories. Defaults to `<data_dir>/run`.
     pub run_dir: PathBuf,
-    /// Format of the log.
     pub log_format: LogFormat,
 }
 
-/// Section `[tls]`: what people and programs are shown in the place of the node's own certificate.
+/// Section `[tls]`: the certificate presented to clients instead of the node's own.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tls {
-    /// The certificate, with those that lead from it to its authority, as PEM.
+    /// PEM file with the certificate and its intermediate certificates.
     pub cert: PathBuf,
-    /// Its key, as PEM.
+    /// PEM file with the private key.
     pub key: PathBuf,
 }
 
-/// One `[[controller]]`: a voter of the Raft group at its first start.
+/// One `[[controller]]`: an initial voter of the Raft group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Controller {
-    /// Identity in the Raft group.
+    /// Raft node ID.
     pub id: NodeId,
-    /// Name of its node.
+    /// Node name.
     pub name: NodeName,
-    /// Its gRPC address, equal to that node's `advertise`.
+    /// gRPC address, equal to that node's `advertise`.
     pub address: Address,
 }
 
-/// An address that the machine of the primary has, and no other.
+/// A virtual IP, held only by the primary's host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VirtualAddress {
-    /// The address.
     pub address: Ipv4Addr,
-    /// Bits of its network.
+    /// Network prefix length.
     pub prefix: u8,
-    /// The interface of this machine that has it.
+    /// The local network interface that gets the address.
     pub interface: String,
 }
 
 /// One `[[member]]`: an instance of PostgreSQL that this node's agent runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// The cluster that it belongs to.
     pub cluster: ClusterName,
-    /// Its name, unique in the cluster.
+    /// Member name, unique in the cluster.
     pub name: MemberName,
-    /// Where other members and clients reach it.
+    /// The address at which other members and clients reach the server.
     pub address: Address,
-    /// `listen_addresses` of PostgreSQL; by default the IP address of `address`, or `*` where that
-    /// is a name.
+    /// PostgreSQL's `listen_addresses`. Defaults to the IP address in `address`, or `*` if that is
+    /// a host name.
     pub listen_addresses: String,
-    /// The address that moves with the primary.
+    /// The virtual IP that follows the primary.
     pub virtual_address: Option<VirtualAddress>,
-    /// Where health checks of it are answered, beside the node's port.
+    /// Listen address for this member's health checks, in addition to the node's HTTP port.
     pub http_listen: Option<SocketAddr>,
-    /// Further names and addresses of hosts by which clients know the server.
+    /// Additional host names and IP addresses that clients use for the server.
     pub certificate_names: Vec<String>,
     /// PGDATA.
     pub data_dir: PathBuf,
-    /// Directory of its logs; `<node.data_dir>/log/<cluster>.<name>` if not given.
+    /// Server log directory. Defaults to `<node.data_dir>/log/<cluster>.<name>`.
     pub log_dir: PathBuf,
-    /// Directory of `postgres` and its tools; `None` means that it is found on the machine.
+    /// Directory of the PostgreSQL binaries; `None` to find them automatically.
     pub bin_dir: Option<PathBuf>,
-    /// Directory of its Unix socket; `<node.run_dir>/<cluster>.<name>/socket` if not given.
+    /// Unix socket directory. Defaults to `<node.run_dir>/<cluster>.<name>/socket`.
     pub socket_dir: PathBuf,
     /// User that PostgreSQL runs as; `None` means [`RUN_AS_DEFAULT`] under root, else the user
     /// that started `hanode`.
     pub run_as: Option<String>,
-    /// File of the superuser's password; `None` means derived from the shared secret.
+    /// File with the superuser's password; `None` derives the password from the shared secret.
     pub superuser_password_file: Option<PathBuf>,
-    /// The same for the replication role.
+    /// File with the replication role's password; `None` derives it.
     pub replication_password_file: Option<PathBuf>,
-    /// The same for the role of `pg_rewind`.
+    /// File with the password of the `pg_rewind` role; `None` derives it.
     pub rewind_password_file: Option<PathBuf>,
-    /// What is done where fencing cannot be guaranteed.
+    /// Policy if fencing cannot be guaranteed.
     pub fencing: Fencing,
-    /// What it is to be used for, or not.
+    /// Tags that control what the member may be used for.
     pub tags: Tags,
     /// Whether the data of an existing server in `data_dir` may be adopted, see `hactl cluster adopt`.
     pub adopt: bool,
-    /// Whether it follows the backups of the cluster while another data centre leads that.
+    /// Whether the member belongs to a standby cluster, which replays the backups of a cluster in
+    /// another data center.
     pub follow: bool,
-    /// Where it streams from meanwhile.
+    /// The upstream server to stream from while in a standby cluster.
     pub stream: Option<Stream>,
-    /// Among equally good candidates the greatest is promoted.
+    /// Among equally good candidates, the one with the highest priority is promoted.
     pub failover_priority: i32,
-    /// So many replaced data directories are kept aside.
+    /// Maximum number of replaced data directories to keep.
     pub aside_count_max: u32,
-    /// So many bytes of them are kept; 0 means no such bound.
+    /// Maximum total size of the replaced data directories; 0 means no limit.
     pub aside_bytes_max: u64,
-    /// Programs that are told of its role: its own, or those of the node.
+    /// Hook programs: the member's own, or else the node's.
     pub hooks: Hooks,
 }
 
 /// A valid configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// The file it came from.
+    /// Path of the configuration file.
     pub file: PathBuf,
     /// Name of the control plane; every RPC carries it.
     pub control_plane: String,
     /// File of the secret that all nodes of the control plane share; read by [`Secret::load`].
     pub secret_file: PathBuf,
-    /// The operator's own certificate, where there is one.
+    /// The operator's own certificate, if any.
     pub tls: Option<Tls>,
     /// This node.
     pub node: Node,
-    /// Times of Raft, and this node's identity in it.
+    /// Raft timing and this node's Raft ID.
     pub raft: Raft,
     /// All initial controllers, the same on every node.
     pub controllers: Vec<Controller>,
-    /// Times of leases. Must be equal on all nodes: holder and leader measure one lease by them.
+    /// Lease timing. It must be equal on all nodes, because the holder and the leader both measure
+    /// a lease with it.
     pub timing: Timing,
-    /// Time between two reports of a member to the leader, in milliseconds.
+    /// Interval between a member's reports to the leader, in milliseconds.
     pub report_ms: u64,
-    /// What is asked of each cluster, the same on every node that has it.
+    /// The spec of each cluster, identical on every node that lists it.
     pub clusters: BTreeMap<ClusterName, ClusterSpec>,
     /// The members of this node.
     pub members: Vec<Member>,
-    /// The way of clients, where it leads through this node.
+    /// Proxy settings, if this node routes client connections.
     pub proxy: Option<Proxy>,
-    /// Where backups go.
+    /// Backup settings.
     pub backup: Option<Backup>,
     /// Health checks and metrics.
     pub http: Http,
-    /// What is allowed but doubtful; to be logged at the start.
+    /// Settings that are allowed but questionable, to be logged at startup.
     pub warnings: Vec<Problem>,
 }
 
@@ -259,13 +260,13 @@ impl Config {
     pub fn load(path: &Path) -> Result<Self, Error> {
         let read = |source| Error::Read { file: path.to_path_buf(), source };
         let text = std::fs::read_to_string(path).map_err(read)?;
-        // Relative paths must keep their meaning whatever the working directory becomes later.
+        // Relative paths must not depend on later changes of the working directory.
         let file = std::path::absolute(path).map_err(read)?;
         Self::parse(&text, &file)
     }
 
-    /// Validates `text`, which stands in the file `file`. Reads nothing from the machine; relative
-    /// paths in it are meant from the directory of `file`.
+    /// Parses and validates `text` as the contents of `file`, without accessing the machine.
+    /// Relative paths are resolved against the directory of `file`.
     ///
     /// # Errors
     /// [`Error::Syntax`], or [`Error::Invalid`] with all problems at once.
@@ -275,7 +276,6 @@ impl Config {
             .map_err(|problems| Error::Invalid { file: file.to_path_buf(), problems })
     }
 
-    /// Whether this node has `role`.
     pub fn has_role(&self, role: Role) -> bool {
         self.node.roles.contains(&role)
     }
@@ -291,31 +291,32 @@ impl Config {
         self.node.run_dir.join(format!("{}.{}", member.cluster, member.name))
     }
 
-    /// Directory of what the agent remembers of `member`.
+    /// Directory of the agent's persistent state for `member`.
     pub fn member_state_dir(&self, member: &Member) -> PathBuf {
         self.node.data_dir.join("member").join(format!("{}.{}", member.cluster, member.name))
     }
 
-    /// The password file with which the user of hanode logs in to `member` as its superuser: the
-    /// agent keeps it there.
+    /// Path of the password file, maintained by the agent, with which hanode's OS user logs in to
+    /// `member` as the superuser.
     pub fn superuser_passfile(&self, member: &Member) -> PathBuf {
         self.member_state_dir(member).join("superuser.pgpass")
     }
 
-    /// Where `member`'s part of what the process for backups says is, for the agent.
+    /// Path of the file in which the backup process reports `member`'s backup status to the agent.
     pub fn backup_note(&self, member: &Member) -> PathBuf {
         self.member_state_dir(member).join(BACKUP_NOTE)
     }
 
-    /// The same about the operator's own command.
+    /// Path of the status file for `member`'s custom backup command.
     pub fn command_note(&self, member: &Member) -> PathBuf {
         self.member_state_dir(member).join(COMMAND_NOTE)
     }
 
-    /// Password of `role` for `member`: from its file where one is given, else derived.
+    /// Returns the password of `role` for `member`: from its file if one is configured, else
+    /// derived.
     ///
     /// # Errors
-    /// The file cannot be used; the problem names the key and never the content.
+    /// The file is unusable. The problem names the option and never the content.
     pub fn password(
         &self,
         member: &Member,
@@ -330,20 +331,20 @@ impl Config {
 }
 
 impl Member {
-    /// Its place in the file, for messages: `member[main/a]`.
+    /// Returns the member's path in the configuration, for messages: `member[main/a]`.
     pub fn key(&self) -> String {
         format!("member[{}/{}]", self.cluster, self.name)
     }
 
-    /// Path of the Unix socket that PostgreSQL makes (PostgreSQL manual, section 20.3.1).
+    /// Path of the Unix socket that PostgreSQL creates (PostgreSQL manual, section 20.3.1).
     pub fn postgres_socket(&self) -> PathBuf {
         self.socket_dir.join(format!(".s.PGSQL.{}", self.address.port()))
     }
 
-    /// The password by which it streams from another data centre.
+    /// Reads the password for streaming from another data center.
     ///
     /// # Errors
-    /// The file cannot be used.
+    /// The password file is unusable.
     pub fn stream_password(&self, stream: &Stream) -> Result<Password, Problem> {
         secret::read_password(
             &stream.password_file,
@@ -351,7 +352,7 @@ impl Member {
         )
     }
 
-    /// Key and value of the password file of `role`.
+    /// Returns the option name and the configured path of the password file for `role`.
     fn password_file(&self, role: PasswordRole) -> (&'static str, Option<&Path>) {
         let (key, path) = match role {
             PasswordRole::Superuser => ("superuser_password_file", &self.superuser_password_file),
@@ -364,7 +365,7 @@ impl Member {
     }
 }
 
-/// The parser's error without the text of the line, which may hold a secret.
+/// Converts a TOML parse error, omitting the text of the line, which may contain a secret.
 fn syntax(file: &Path, text: &str, e: &toml::de::Error) -> Error {
     let start = e.span().map_or(0, |span| span.start);
     let before = text.get(..start).unwrap_or(text);

@@ -1,7 +1,7 @@
-//! What only the machine shows: rights, users, programs, lengths of socket paths.
+//! Checks a configuration against the machine: permissions, users, programs and socket path
+//! lengths.
 //!
-//! Owns [`check_machine`] and [`check_places`]. Reads the file system and the user database, changes nothing, and
-//! waits for nothing.
+//! The checks read the file system and the user database. They change nothing and wait for nothing.
 
 use std::io::ErrorKind::NotFound;
 use std::os::unix::ffi::OsStrExt;
@@ -12,11 +12,11 @@ use nix::unistd::{AccessFlags, User, access, geteuid};
 
 use crate::{Config, Member, PasswordRole, Problem, RUN_AS_DEFAULT, SOCKET_PATH_BYTES_MAX, Secret};
 
-/// Longest name of a socket that a guard makes in its directory.
+/// The longest socket name that a guard creates in its directory.
 const GUARD_SOCKET_FILE: &str = "guard.sock";
 
-/// Checks `config` against this machine and the user that runs the program. Returns every problem;
-/// `hanode` does not start with any.
+/// Checks `config` against this machine and the current user. Returns all problems; any of them
+/// prevents `hanode` from starting.
 pub fn check_machine(config: &Config) -> Vec<Problem> {
     let mut problems = Vec::new();
     let secret = Secret::load(&config.secret_file);
@@ -49,8 +49,8 @@ pub fn check_machine(config: &Config) -> Vec<Problem> {
     problems
 }
 
-/// What stands against the places of data. A member waits for a disk that is not there, and says so: the
-/// node starts all the same, since others need its vote.
+/// Returns problems with the members' data directories. They do not prevent startup, because other
+/// nodes need this node's vote: a member waits for a missing disk and reports that.
 pub fn check_places(config: &Config) -> Vec<Problem> {
     let of = |member: &Member| {
         let key = format!("{}.data_dir", member.key());
@@ -59,7 +59,7 @@ pub fn check_places(config: &Config) -> Vec<Problem> {
     config.members.iter().filter_map(of).collect()
 }
 
-/// The nearest directory upwards that exists must be one in which this user may create entries.
+/// Checks that this user can create entries in `dir` or in its nearest existing ancestor.
 fn writable(key: &str, dir: &Path) -> Option<Problem> {
     let refuse =
         |problem: String, mend: String| Some(Problem::new(key, dir.display(), problem, mend));
@@ -88,7 +88,7 @@ fn writable(key: &str, dir: &Path) -> Option<Problem> {
     None
 }
 
-/// A Unix socket has a short path or none.
+/// Checks that a Unix socket path is within the kernel's limit.
 fn short_enough(key: &str, dir: &Path, socket: &Path) -> Option<Problem> {
     let bytes = socket.as_os_str().as_bytes().len();
     (bytes > SOCKET_PATH_BYTES_MAX).then(|| {
@@ -100,7 +100,7 @@ fn short_enough(key: &str, dir: &Path, socket: &Path) -> Option<Problem> {
     })
 }
 
-/// Only root gives a machine an address.
+/// Checks that the virtual IP can be assigned: that requires root and an existing interface.
 fn virtual_address(member: &Member, root: bool) -> Option<Problem> {
     let wanted = member.virtual_address.as_ref()?;
     let key = |name: &str| format!("{}.{name}", member.key());
@@ -116,7 +116,8 @@ fn virtual_address(member: &Member, root: bool) -> Option<Problem> {
     })
 }
 
-/// As root, the user must exist and be able to reach PGDATA; else `run_as` must be this user.
+/// Checks `run_as`. Under root, the user must exist and be able to reach PGDATA. Otherwise it must
+/// be the current user.
 fn user(member: &Member, root: bool) -> Option<Problem> {
     let key = format!("{}.run_as", member.key());
     let name = match (&member.run_as, root) {
@@ -148,8 +149,8 @@ fn user(member: &Member, root: bool) -> Option<Problem> {
     })
 }
 
-/// Directories above PGDATA that exist must let the user of PostgreSQL through. By the mode bits
-/// of owner, first group and others; further groups and access lists are not looked at.
+/// Checks that PostgreSQL's user can traverse the existing directories above PGDATA. Uses the mode
+/// bits for owner, primary group and others; supplementary groups and ACLs are ignored.
 fn reachable(member: &Member, user: &User) -> Option<Problem> {
     let closed = member.data_dir.ancestors().skip(1).find(|dir| {
         std::fs::metadata(dir).is_ok_and(|meta| {
@@ -173,8 +174,9 @@ fn reachable(member: &Member, user: &User) -> Option<Problem> {
     ))
 }
 
-/// What the start of a member would refuse of its data directory: a link that leads nowhere is no
-/// empty place, and a data directory is replaced by others beside it.
+/// Checks for conditions that would prevent a member's start. A dangling symlink is not an empty
+/// data directory. The parent must be writable, because replacement data directories are created
+/// there.
 fn data_dir(member: &Member) -> Option<Problem> {
     let (key, dir) = (format!("{}.data_dir", member.key()), &member.data_dir);
     let lost = dir.ancestors().find_map(|at| {
@@ -187,7 +189,7 @@ fn data_dir(member: &Member) -> Option<Problem> {
         let mend = "mount its file system, or make the directory: the member waits for it";
         return Some(Problem::new(key, dir.display(), problem, mend));
     }
-    // Where it is a mount point the others are made in it.
+    // If the directory is a mount point, replacements are created inside it.
     let real = std::fs::canonicalize(dir).ok()?;
     let above = real.parent()?;
     let device = |path: &Path| std::fs::metadata(path).map(|m| m.dev()).ok();
@@ -199,8 +201,8 @@ fn data_dir(member: &Member) -> Option<Problem> {
     })
 }
 
-/// A directory that is given must hold the server. Where none is given, it is looked for when the
-/// member starts, by the version of its data.
+/// Checks that a configured `bin_dir` contains `postgres`. Without one, the binaries are located
+/// when the member starts, by the version of its data.
 fn bin_dir(member: &Member) -> Option<Problem> {
     let dir = member.bin_dir.as_ref()?;
     if access(&dir.join("postgres"), AccessFlags::X_OK).is_ok() {
@@ -217,7 +219,7 @@ mod tests {
 
     use super::*;
 
-    /// A configuration in `dir` with a secret that is right, as this user can run it.
+    /// Creates a configuration in `dir`, with a valid secret, that the current user can run.
     fn config(dir: &Path) -> Config {
         let text = r#"
             control_plane = "demo"
@@ -251,7 +253,8 @@ mod tests {
         };
         put("secret", 0o600);
         put("bin/postgres", 0o700);
-        // Temporary directories are private; the user of PostgreSQL must get through.
+        // Temporary directories are private, but PostgreSQL's user must be able to traverse this
+        // one.
         std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o755)).unwrap();
         Config::parse(text, &dir.join("n1.toml")).unwrap()
     }
@@ -264,12 +267,12 @@ mod tests {
     fn a_right_machine_has_no_problem() {
         let dir = tempfile::tempdir().unwrap();
         let mut c = config(dir.path());
-        // Also where no user postgres exists: any ordinary user serves the check.
+        // The user `postgres` may not exist; any unprivileged user will do.
         if geteuid().is_root() {
             c.members[0].run_as = Some("nobody".into());
         }
         assert_eq!((check_machine(&c), check_places(&c)), (vec![], vec![]));
-        // Nothing was created by looking.
+        // The checks created nothing.
         assert!(!c.node.data_dir.exists());
     }
 
@@ -333,7 +336,7 @@ mod tests {
         std::fs::set_permissions(&closed, std::fs::Permissions::from_mode(0o700)).unwrap();
         c.members[0].data_dir = closed.join("main");
         c.members[0].run_as = Some("daemon".into());
-        // A user that the tests do not run as: the directory above belongs to this one.
+        // The tests do not run as this user, so it does not own the parent directory.
         let problem = user(&c.members[0], true).unwrap();
         assert!(problem.problem.contains("cannot enter"), "{problem}");
         assert!(problem.mend.contains("chmod o+x"), "{problem}");

@@ -1,4 +1,4 @@
-//! Where backups go, as the operator writes it: what can be told without asking anybody.
+//! Settings of a backup repository, and the validation that needs no network access.
 
 mod validate;
 
@@ -10,13 +10,13 @@ use serde::Deserialize;
 use crate::reader::Section;
 pub use validate::is_container_endpoint;
 
-/// One site, as the operator writes it.
+/// The settings of one backup repository.
 #[derive(Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Place {
-    /// `s3://BUCKET/PATH`, `gs://BUCKET/PATH`, `az://CONTAINER/PATH`, or a directory that is there.
+    /// `s3://BUCKET/PATH`, `gs://BUCKET/PATH`, `az://CONTAINER/PATH`, or an existing directory.
     pub address: String,
-    /// Where the store answers, if it is not the cloud's own: `https://HOST:PORT`.
+    /// URL of the object store, if it is not the cloud provider's default: `https://HOST:PORT`.
     pub endpoint: Option<String>,
     /// The region of an S3 bucket.
     pub region: Option<String>,
@@ -24,8 +24,8 @@ pub struct Place {
     pub account: Option<String>,
     /// S3: the secret access key. Google: the key of a service account, as JSON. Azure: an access key, or a SAS.
     pub secret: Option<String>,
-    /// A file with the secret, read anew when the store refuses it. For S3 it may have the form of
-    /// `~/.aws/credentials`, with account and session token.
+    /// A file with the secret, reread whenever the store rejects it. For S3 it may be in the format
+    /// of `~/.aws/credentials`, with access key ID and session token.
     pub secret_file: Option<PathBuf>,
     /// The profile to use from a `secret_file` in the format of `~/.aws/credentials`.
     pub profile: Option<String>,
@@ -37,9 +37,10 @@ pub struct Place {
     pub role_arn: Option<String>,
     /// A file with the web identity token, or with the authorization token of a container endpoint.
     pub token_file: Option<PathBuf>,
-    /// Certificates, in PEM, that sign the store's, beside those that the system trusts.
+    /// PEM file with CA certificates for the store, in addition to those that the system trusts.
     pub authority_file: Option<PathBuf>,
-    /// Allows `http://` to other machines: everybody on the way sees names and sizes, and can remove objects.
+    /// Allows `http://` to other machines. Anyone on the network path can then see object names and
+    /// sizes, and delete objects.
     pub plain_http: bool,
     /// An HTTP proxy: `http://HOST:PORT`.
     pub proxy: Option<String>,
@@ -63,32 +64,31 @@ impl fmt::Debug for Place {
     }
 }
 
-/// What an address names.
+/// The storage backend of a repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Kind {
-    /// A directory.
     Directory(PathBuf),
-    /// Amazon S3, or what answers like it.
+    /// Amazon S3 or a compatible store.
     S3,
     /// Google Cloud Storage.
     Google,
-    /// Azure.
+    /// Azure Blob Storage.
     Azure,
 }
 
-/// An address, taken apart.
+/// A parsed repository address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Target {
-    /// What it is.
     pub kind: Kind,
     /// Bucket or container; empty for a directory.
     pub bucket: String,
-    /// What all names begin with there.
+    /// Prefix of all object names.
     pub path: String,
 }
 
 impl Place {
-    /// Reads a `[[backup.site]]` section. Secrets are in files of their own, because this one is shown to people.
+    /// Reads a `[[backup.site]]` section. Secrets must be in separate files, because the
+    /// configuration file is shown to people.
     pub(super) fn read(s: &mut Section, base: &Path) -> Self {
         Self {
             address: s.required_text("address", "\"s3://BUCKET/PATH\"").unwrap_or_default(),
@@ -114,10 +114,10 @@ impl Place {
         }
     }
 
-    /// Takes the address apart.
+    /// Parses the address.
     ///
     /// # Errors
-    /// It names nothing that can be a site.
+    /// It is not a valid repository address.
     pub fn target(&self) -> Result<Target, String> {
         let wrong = |why: &str| {
             let forms =
@@ -155,12 +155,13 @@ impl Place {
         Ok(Target { kind, bucket: bucket.to_owned(), path: path.to_owned() })
     }
 
-    /// The credentials come from the machine, by the operator's word.
+    /// Checks whether the repository is configured to use the machine's instance credentials.
     pub fn of_instance(&self) -> bool {
         self.credentials.as_deref() == Some("instance")
     }
 
-    /// Why two sites are one place, or would be lost as one.
+    /// Returns a problem if both repositories share a bucket or directory tree, and so would be
+    /// lost together.
     fn same_as(&self, other: &Self) -> Option<String> {
         let (a, b) = (self.target().ok()?, other.target().ok()?);
         let same = match (&a.kind, &b.kind) {
@@ -168,7 +169,7 @@ impl Place {
             (a_kind, b_kind) => {
                 let place = |p: &Self| {
                     let endpoint = p.endpoint.clone().unwrap_or_default().to_ascii_lowercase();
-                    // Names of containers are those of an account.
+                    // Azure container names are scoped to a storage account.
                     let account = p.account.clone().filter(|_| *a_kind == Kind::Azure);
                     (endpoint.trim_end_matches('/').to_owned(), account)
                 };
@@ -185,8 +186,8 @@ impl Place {
     }
 }
 
-/// Everything that is wrong with these sites, as far as it can be told without asking them. Each problem names its
-/// site and what to change.
+/// Returns all problems with these repositories that can be found without contacting them. Each
+/// names its repository and the fix.
 pub fn problems(places: &[Place]) -> Vec<String> {
     let mut problems: Vec<_> = places.iter().flat_map(Place::problems).collect();
     for (at, place) in places.iter().enumerate() {

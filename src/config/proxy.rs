@@ -1,4 +1,4 @@
-//! The section `[proxy]`: in the file of a node, or in one of its own on a host without a node.
+//! Section `[proxy]`, in a node's configuration or in a separate file on a proxy-only host.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -12,86 +12,84 @@ use toml::{Table, Value};
 use crate::reader::{Section, kind};
 use crate::{Address, Error, Problem, Tls};
 
-/// The way of clients to PostgreSQL on this host.
+/// Settings of the proxy on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proxy {
-    /// Address of all its ports.
+    /// Listen address of all proxy ports.
     pub listen: IpAddr,
-    /// Most clients at a time.
+    /// Maximum number of concurrent clients.
     pub clients_max: u64,
-    /// Most sessions of one user in one cluster at a time.
+    /// Maximum number of concurrent sessions per user and cluster.
     pub user_clients_max: Option<u64>,
-    /// Most connections from one address at a time.
+    /// Maximum number of concurrent connections per client address.
     pub address_clients_max: Option<u64>,
-    /// Most shared servers of one user and database at each member.
+    /// Maximum number of pooled server connections per user, database and member.
     pub pool_size: u64,
     /// Further limits and timeouts of transaction pooling.
     pub pool: PoolSettings,
-    /// Longest wait of a client for a server, in milliseconds.
+    /// Maximum time that a client waits for a server, in milliseconds.
     pub wait_ms: u64,
-    /// Longest time for a client's first packet, and for its login, in milliseconds.
+    /// Timeout for a client's startup packet and for its authentication, in milliseconds.
     pub login_ms: u64,
-    /// Longest time for which new transactions wait before a switchover, in milliseconds.
+    /// Maximum time for which new transactions are held before a switchover, in milliseconds.
     pub drain_ms: u64,
-    /// How many threads serve clients; `None` for one a core.
+    /// Number of threads that serve clients; `None` for one per core.
     pub threads: Option<u64>,
-    /// The certificate that clients are shown who encrypt. Without, it is the one that the node makes, and there is
-    /// none on a host without a node.
+    /// The certificate presented to TLS clients. Defaults to the one that the node generates; a
+    /// proxy-only host has no default.
     pub certificate: Option<Tls>,
-    /// Whether only encrypted connections are taken.
+    /// Whether only TLS connections are accepted.
     pub encryption_required: bool,
-    /// Whether the way to servers is encrypted.
+    /// TLS mode for connections to servers.
     pub server_encryption: ServerEncryption,
-    /// Load balancers that say first whose connection they pass on.
+    /// Load balancers that send a PROXY protocol header.
     pub proxy_protocol_from: Vec<Network>,
-    /// The clusters that it leads to.
+    /// The clusters to which the proxy routes connections.
     pub clusters: Vec<ProxyCluster>,
 }
 
 /// One `[[proxy.cluster]]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProxyCluster {
-    /// Its name.
     pub name: ClusterName,
-    /// The port that leads to the primary.
+    /// Port that routes to the primary.
     pub rw_port: Option<u16>,
-    /// The port that leads to a standby.
+    /// Port that routes to a standby.
     pub ro_port: Option<u16>,
-    /// The port whose clients share servers of the primary.
+    /// Port for transaction pooling on the primary.
     pub pool_port: Option<u16>,
-    /// The same, where standbys carry out what only reads.
+    /// Port for transaction pooling with read/write splitting: standbys execute the reads.
     pub auto_port: Option<u16>,
-    /// Whose writes a client of `auto_port` and `ro_port` sees at least.
+    /// Scope of the read-your-writes guarantee on `auto_port` and `ro_port`.
     pub consistency: Consistency,
-    /// With whom clients encrypt.
+    /// Whether the proxy terminates TLS or passes it through.
     pub encryption: Encryption,
     /// Whether the proxy checks the cluster's `hba` rules against each client's own address and encryption.
     pub enforce_hba: bool,
-    /// Most bytes of the log that a standby may lack for reads.
+    /// Maximum lag, in bytes of WAL, of a standby that serves reads.
     pub lag_bytes_max: Option<u64>,
-    /// How old what a standby shows may be, in milliseconds.
+    /// Maximum replay lag, in milliseconds, of a standby that serves reads.
     pub lag_ms_max: Option<u64>,
     /// Whether the primary serves reads of `ro_port`.
     pub primary_reads: PrimaryReads,
 }
 
-/// A proxy on a host without a node.
+/// Configuration of a proxy-only host, which runs no node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProxyHost {
-    /// What it does.
     pub proxy: Proxy,
-    /// Nodes to ask where the servers are, `host:port`.
+    /// Nodes from which the proxy gets its routes, as `host:port`.
     pub endpoints: Vec<String>,
-    /// What it shows them, where it has a key.
+    /// Credentials for those nodes, if configured.
     pub key: Option<HeldKey>,
 }
 
-/// A key of the control API, and the certificate by which nodes are known that it is shown to.
+/// An API token, and the CA certificate that authenticates the nodes to which it is sent.
 #[derive(Clone, PartialEq, Eq)]
 pub struct HeldKey {
-    /// The key.
+    /// The API token.
     pub key: String,
-    /// The certificate, as PEM.
+    /// The CA certificate, as PEM.
     pub authority: String,
 }
 
@@ -102,10 +100,11 @@ impl fmt::Debug for HeldKey {
 }
 
 impl ProxyHost {
-    /// Reads and validates the file at `path`; `None` where it is the file of a node.
+    /// Reads and validates the file at `path`. Returns `None` if it is a node's configuration.
     ///
     /// # Errors
-    /// As [`crate::Config::load`]. A file with a key that others may read is refused.
+    /// As [`super::Config::load`]. A file that holds an API token and is accessible to other users
+    /// is refused.
     pub fn load(path: &Path) -> Result<Option<Self>, Error> {
         let read = |source| Error::Read { file: path.to_path_buf(), source };
         let text = std::fs::read_to_string(path).map_err(read)?;
@@ -120,7 +119,8 @@ impl ProxyHost {
         Ok(found)
     }
 
-    /// Validates `text`, which stands in the file `file`; `None` where it is the file of a node.
+    /// Parses and validates `text` as the contents of `file`. Returns `None` if it is a node's
+    /// configuration.
     ///
     /// # Errors
     /// [`Error::Syntax`], or [`Error::Invalid`] with all problems at once.
@@ -129,7 +129,8 @@ impl ProxyHost {
         if !table.contains_key("proxy") || table.contains_key("node") {
             return Ok(None);
         }
-        // A certificate has several lines, which no other text may have.
+        // Handled separately: a certificate spans several lines, which other string options must
+        // not.
         let authority = table.remove("authority");
         let mut problems = Vec::new();
         let mut root = Section::new("", table);
@@ -192,7 +193,7 @@ impl ProxyHost {
 }
 
 impl Proxy {
-    /// Every port with the key that gives it.
+    /// Returns each configured port with the name of its option.
     pub(super) fn ports(&self) -> impl Iterator<Item = (String, u16)> {
         self.clusters.iter().flat_map(|cluster| {
             let key = |name: &str| format!("proxy.cluster[{}].{name}", cluster.name);
@@ -206,20 +207,20 @@ impl Proxy {
         })
     }
 
-    /// What this machine lacks, and the proxy starts without.
+    /// Returns warnings about unusable certificate files, which do not prevent startup.
     pub fn machine_warnings(&self) -> Vec<Problem> {
         let keys = ["proxy.certificate_file", "proxy.key_file"];
         let certificate = self.certificate.iter();
         certificate.flat_map(|tls| crate::check::absent_files(tls, keys)).collect()
     }
 
-    /// Where a port listens.
+    /// Returns the listen address for a port.
     pub fn address(&self, port: u16) -> SocketAddr {
         SocketAddr::new(self.listen, port)
     }
 }
 
-/// Reads the section. It listens on `listen` where it does not say.
+/// Reads the `[proxy]` section. `listen` is the default listen address.
 pub(super) fn read(
     mut s: Section,
     listen: IpAddr,

@@ -62,42 +62,41 @@ pub struct PoolOverride {
     pub servers_max: Option<usize>,
 }
 
-/// Whether the primary serves the clients that only read.
+/// Whether the primary serves read-only clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PrimaryReads {
-    /// Where no standby can.
+    /// Only if no standby can.
     Fallback,
-    /// As a standby would.
+    /// Always, like a standby.
     Always,
-    /// Never.
     Never,
 }
 
-/// With whom clients encrypt.
+/// Selects where a client's TLS connection ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Encryption {
-    /// With the proxy.
+    /// At the proxy.
     Terminate,
-    /// With their server.
+    /// At the server (passthrough).
     Pass,
 }
 
-/// Whether the way to servers is encrypted.
+/// TLS mode for connections to servers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ServerEncryption {
-    /// Never.
+    /// Never use TLS.
     Disable,
-    /// Where the server can.
+    /// Use TLS if the server supports it.
     Prefer,
-    /// Always, and only a server is taken that proves who it is.
+    /// Require TLS and verify the server's identity.
     Verify,
 }
 
-/// Whose writes a client sees at least that is served by standbys, too.
+/// Read-your-writes scope: the writes that a client is guaranteed to see on a standby.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Consistency {
-    /// Its own.
+    /// The session's own writes.
     Session,
-    /// Those of all clients of this proxy with the same user and database.
+    /// The writes of all clients of this proxy with the same user and database.
     User,
 }

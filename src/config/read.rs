@@ -1,7 +1,7 @@
-//! From the TOML tables to the types of the configuration.
+//! Converts TOML tables to the configuration types.
 //!
-//! Owns defaults and ranges of single values; what ties several values together is in `check`.
-//! Imports domain types and the siblings only.
+//! Defaults and ranges of single options are defined here. Rules that involve several sections are
+//! checked afterwards.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +19,7 @@ use crate::{
     VirtualAddress, check, specification, timing,
 };
 
-/// Reads the whole file. All problems come back at once.
+/// Reads the whole configuration, returning all problems at once.
 pub(super) fn config(table: Table, file: &Path) -> Result<Config, Vec<Problem>> {
     let base = file.parent().unwrap_or(Path::new("/"));
     let mut problems = Vec::new();
@@ -58,8 +58,8 @@ pub(super) fn config(table: Table, file: &Path) -> Result<Config, Vec<Problem>> 
     let http = crate::http::read(http, listen, &mut problems);
     let backup = backup.and_then(|s| crate::backup::read(s, base, &mut problems));
 
-    // Rules between sections run on the sections that could be read. Where an item of a list could
-    // not, the rules that need the whole list would only add noise.
+    // Cross-section rules run on the sections that could be read. If a list item could not be read,
+    // the rules that need the whole list would only add noise.
     let complete = problems.is_empty();
     if let (Some(raft), Some((timing, report_ms))) = (&raft, timing) {
         timing::check(raft, &timing, report_ms, &mut problems);
@@ -180,7 +180,7 @@ fn read_node(mut s: Section, base: &Path, problems: &mut Vec<Problem>) -> Option
     })
 }
 
-/// `virtual_address = "10.0.0.100/24"` with `virtual_interface = "eth0"`.
+/// Reads the virtual IP: `virtual_address = "10.0.0.100/24"` with `virtual_interface = "eth0"`.
 fn read_virtual_address(s: &mut Section) -> Option<VirtualAddress> {
     let address = s.text("virtual_address", "\"10.0.0.100/24\"");
     let interface = s.text("virtual_interface", "\"eth0\"");
@@ -244,7 +244,7 @@ fn read_clusters(
 ) -> BTreeMap<ClusterName, ClusterSpec> {
     let mut clusters = BTreeMap::new();
     for (i, s) in sections.into_iter().enumerate() {
-        // The times of the file are judged with those of Raft, once for all clusters.
+        // The file's timing is validated together with Raft's, once for all clusters.
         let read = specification::read(s, Timing::default(), problems);
         let Some((name, mut spec)) = read else { continue };
         spec.timing = timing.map_or(spec.timing, |(timing, _)| timing);
@@ -261,7 +261,7 @@ fn read_clusters(
     clusters
 }
 
-/// For numbers whose range has been checked to fit.
+/// Narrows a number whose range was already checked.
 fn small(n: u64) -> u32 {
     u32::try_from(n).unwrap_or(u32::MAX)
 }
@@ -349,7 +349,7 @@ fn read_member(
     let failover_priority = s.number_or("failover_priority", 0..=1000, 0);
     let aside_count_max = s.number_or("aside_count_max", 0..=100, 2);
     let aside_bytes_max = s.number_or("aside_bytes_max", 0..=i64::MAX as u64, 0);
-    // All of them or none: a mixture with those of the node would surprise.
+    // A member's hooks replace all of the node's; mixing the two would be surprising.
     let own = s.has("hooks").then(|| s.table("hooks"));
     let clean = s.is_clean();
     let hooks = own.map_or_else(|| hooks.clone(), |own| crate::hooks::read(own, problems));
@@ -376,7 +376,7 @@ fn read_member(
         rewind_password_file,
         fencing,
         tags,
-        // What has followed is taken over by its promotion.
+        // Promoting a standby cluster adopts the data of its members.
         adopt: adopt || follow,
         follow,
         stream,

@@ -1,7 +1,5 @@
-//! Reads one TOML table key by key and collects what is wrong, so that all problems are reported
-//! at once and no key is silently ignored.
-//!
-//! Owns [`Section`].
+//! Reads a TOML table key by key and collects problems, so that all are reported at once and no key
+//! is silently ignored.
 
 use std::fmt::Display;
 use std::ops::RangeInclusive;
@@ -14,7 +12,7 @@ use toml::{Table, Value};
 use crate::Problem;
 use crate::units::{self, BaseUnit};
 
-/// A table of the file, its place in it, and the keys that were asked for so far.
+/// A TOML table being read, with its path in the file and the keys requested so far.
 pub(super) struct Section {
     path: String,
     table: Table,
@@ -23,7 +21,7 @@ pub(super) struct Section {
 }
 
 impl Section {
-    /// A table at the dotted path `path`; empty for the root of the file.
+    /// Wraps a table at the dotted path `path`, which is empty for the root.
     pub(super) fn new(path: impl Into<String>, table: Table) -> Self {
         Self { path: path.into(), table, known: Vec::new(), problems: Vec::new() }
     }
@@ -33,23 +31,23 @@ impl Section {
         if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) }
     }
 
-    /// The text at `key`, without taking it: for naming the section in messages.
+    /// Returns the string at `key` without consuming it, for naming the section in messages.
     pub(super) fn peek(&self, key: &str) -> Option<&str> {
         self.table.get(key).and_then(Value::as_str)
     }
 
-    /// Whether the key is there.
+    /// Checks whether `key` is present, and registers it as a known key.
     pub(super) fn has(&mut self, key: &'static str) -> bool {
         self.known.push(key);
         self.table.contains_key(key)
     }
 
-    /// Names the section after something that the operator recognises.
+    /// Sets the path used in messages to one that the operator recognizes.
     pub(super) fn rename(&mut self, path: String) {
         self.path = path;
     }
 
-    /// Whether any problem was found so far.
+    /// Returns true if no problem has been found so far.
     pub(super) fn is_clean(&self) -> bool {
         self.problems.is_empty()
     }
@@ -71,7 +69,8 @@ impl Section {
         self.table.remove(key)
     }
 
-    /// A hint repeats the operator's value in the right form, or proposes none: people paste what it says.
+    /// Records a type error. The hint must repeat the operator's value in the right form or propose
+    /// none, because people paste hints.
     fn wrong_type(&mut self, key: &str, value: &Value, wanted: &str, hint: String) {
         let problem = format!("is {}, and {wanted} is needed", kind(value));
         self.refuse(key, shown(value), problem, hint);
@@ -81,7 +80,7 @@ impl Section {
         self.refuse(key, "", "is missing", format!("add it, for example {key} = {example}"));
     }
 
-    /// A text that may be left out.
+    /// Reads an optional string.
     pub(super) fn text(&mut self, key: &'static str, example: &str) -> Option<String> {
         match self.take(key)? {
             Value::String(s) if s.trim().is_empty() => {
@@ -104,7 +103,7 @@ impl Section {
         }
     }
 
-    /// A text that must be there.
+    /// Reads a required string.
     pub(super) fn required_text(&mut self, key: &'static str, example: &str) -> Option<String> {
         if self.table.contains_key(key) {
             return self.text(key, example);
@@ -114,7 +113,7 @@ impl Section {
         None
     }
 
-    /// A text with a form of its own that may be left out.
+    /// Reads and parses an optional string.
     pub(super) fn parsed<T>(&mut self, key: &'static str, example: &str) -> Option<T>
     where
         T: FromStr,
@@ -124,7 +123,7 @@ impl Section {
         self.parse(key, text, example)
     }
 
-    /// A text with a form of its own that must be there.
+    /// Reads and parses a required string.
     pub(super) fn required<T>(&mut self, key: &'static str, example: &str) -> Option<T>
     where
         T: FromStr,
@@ -134,7 +133,7 @@ impl Section {
         self.parse(key, text, example)
     }
 
-    /// A text of this key, in a form of its own.
+    /// Parses `text`, a value of `key`, and records a problem on failure.
     pub(super) fn parse<T>(&mut self, key: &str, text: String, example: &str) -> Option<T>
     where
         T: FromStr,
@@ -154,7 +153,7 @@ impl Section {
         }
     }
 
-    /// A path that may be left out; a relative one is meant from `base`.
+    /// Reads an optional path. A relative one is resolved against `base`.
     pub(super) fn path(
         &mut self,
         key: &'static str,
@@ -164,7 +163,7 @@ impl Section {
         self.text(key, example).map(|p| resolve(base, &p))
     }
 
-    /// A path that must be there; a relative one is meant from `base`.
+    /// Reads a required path. A relative one is resolved against `base`.
     pub(super) fn required_path(
         &mut self,
         key: &'static str,
@@ -174,7 +173,7 @@ impl Section {
         self.required_text(key, example).map(|p| resolve(base, &p))
     }
 
-    /// One of a few words; `default` where the key is not there.
+    /// Reads one of a fixed set of words; `default` if the key is absent.
     pub(super) fn word<T: Copy>(
         &mut self,
         key: &'static str,
@@ -192,7 +191,7 @@ impl Section {
         default
     }
 
-    /// A whole number that may be left out. Durations and sizes may be text with a unit.
+    /// Reads an optional integer. Durations and sizes may be strings with a unit.
     pub(super) fn number(&mut self, key: &'static str, range: RangeInclusive<u64>) -> Option<u64> {
         let value = self.take(key)?;
         let unit = BaseUnit::of(key);
@@ -234,7 +233,7 @@ impl Section {
         None
     }
 
-    /// A whole number with a default.
+    /// Reads an integer, with a default.
     pub(super) fn number_or(
         &mut self,
         key: &'static str,
@@ -244,7 +243,7 @@ impl Section {
         self.number(key, range).unwrap_or(default)
     }
 
-    /// `true` or `false`, with a default.
+    /// Reads a boolean, with a default.
     pub(super) fn flag(&mut self, key: &'static str, default: bool) -> bool {
         match self.take(key) {
             None => default,
@@ -263,7 +262,7 @@ impl Section {
         }
     }
 
-    /// A list of texts; empty where the key is not there.
+    /// Reads a list of strings; empty if the key is absent.
     pub(super) fn texts(&mut self, key: &'static str, example: &str) -> Vec<String> {
         let items = match self.take(key) {
             None => return Vec::new(),
@@ -290,7 +289,7 @@ impl Section {
         out
     }
 
-    /// A table below this one; empty where it is not there.
+    /// Reads a subtable; empty if the key is absent.
     pub(super) fn table(&mut self, key: &'static str) -> Section {
         let path = self.key(key);
         match self.take(key) {
@@ -304,7 +303,7 @@ impl Section {
         }
     }
 
-    /// A list of tables below this one; empty where there is none.
+    /// Reads an array of tables; empty if the key is absent.
     pub(super) fn tables(&mut self, key: &'static str) -> Vec<Section> {
         let path = self.key(key);
         let items = match self.take(key) {
@@ -332,13 +331,13 @@ impl Section {
         out
     }
 
-    /// Takes all keys that are left: for tables whose keys are free, such as settings.
+    /// Takes all remaining keys, for tables with free-form keys such as PostgreSQL parameters.
     pub(super) fn rest(&mut self) -> Table {
         std::mem::take(&mut self.table)
     }
 
-    /// Ends the reading: every key that nobody asked for is a problem. The values of such keys are
-    /// not shown, since a password may have been put there.
+    /// Finishes reading and reports every key that was not requested. Their values are not shown,
+    /// because one may be a misplaced password.
     pub(super) fn finish(mut self, problems: &mut Vec<Problem>) {
         let unknown: Vec<String> = self.table.keys().cloned().collect();
         for key in unknown {
@@ -359,8 +358,8 @@ fn form_hint(key: &str, example: &str) -> String {
     format!("give {key} your own value in the form of {example}")
 }
 
-/// Makes a path absolute: relative ones are meant from `base`; `.` and `..` are taken out as text,
-/// without a look at the file system.
+/// Resolves `path` against `base`. Removes `.` and `..` lexically, without accessing the file
+/// system.
 pub(super) fn resolve(base: &Path, path: &str) -> PathBuf {
     use std::path::Component;
     let mut out = PathBuf::new();
@@ -376,7 +375,7 @@ pub(super) fn resolve(base: &Path, path: &str) -> PathBuf {
     out
 }
 
-/// The kind of a TOML value, in words.
+/// Returns the type of a TOML value in words.
 pub(super) fn kind(value: &Value) -> &'static str {
     match value {
         Value::String(_) => "a text",
@@ -389,8 +388,8 @@ pub(super) fn kind(value: &Value) -> &'static str {
     }
 }
 
-/// A value for a message: short ones as they stand, others not at all. A text that stands where
-/// none belongs is not shown: it could be anything.
+/// Formats a value for a message. Only numbers, booleans and dates are shown: a misplaced string
+/// could be anything.
 fn shown(value: &Value) -> String {
     match value {
         Value::Integer(_) | Value::Float(_) | Value::Boolean(_) | Value::Datetime(_) => {

@@ -1,7 +1,7 @@
-//! The secret that all nodes of a control plane share, and what is derived from it.
+//! The shared secret of a control plane, and the passwords and keys derived from it.
 //!
-//! Owns reading secret files and deriving passwords. Imports domain types only. Nothing here is
-//! ever printed: `Debug` of both types hides the content.
+//! This module also reads secret files. Secrets are never printed: `Debug` hides the content of
+//! both types.
 
 use std::fmt;
 use std::fs::File;
@@ -15,13 +15,13 @@ use sha2::Sha256;
 
 use crate::Problem;
 
-/// Fewest characters of the shared secret. 32 hexadecimal digits are 128 bits.
+/// Minimum length of the shared secret. 32 hexadecimal digits are 128 bits.
 pub const SECRET_CHARS_MIN: usize = 32;
 
-/// Longest secret file that is read, in bytes: a wrong path must not fill the memory.
+/// Maximum size of a secret file in bytes, so that a wrong path cannot exhaust memory.
 const FILE_BYTES_MAX: u64 = 4096;
 
-/// The roles of PostgreSQL that the agent itself uses.
+/// The PostgreSQL roles that the agent itself uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PasswordRole {
     /// The superuser: management queries.
@@ -47,7 +47,7 @@ impl PasswordRole {
 pub struct Password(String);
 
 impl Password {
-    /// The password itself, for the one place that sends it.
+    /// Returns the plaintext, for the code that sends it.
     pub fn expose(&self) -> &str {
         &self.0
     }
@@ -70,16 +70,16 @@ impl fmt::Debug for Secret {
 }
 
 impl Secret {
-    /// Takes the content of a secret file; white space at its ends does not count. `None` where it
-    /// is shorter than [`SECRET_CHARS_MIN`].
+    /// Creates a secret from the trimmed content of a secret file. Returns `None` if it is shorter
+    /// than [`SECRET_CHARS_MIN`].
     pub fn new(content: &str) -> Option<Self> {
         let content = content.trim();
         let enough = content.chars().count() >= SECRET_CHARS_MIN;
         enough.then(|| Self(content.to_owned()))
     }
 
-    /// Reads `path`, which is the value of `secret_file`. Refuses a file that is not a regular one,
-    /// that group or others have any right on, and that is too short.
+    /// Reads `path`, the value of `secret_file`. Refuses a file that is not regular, has any group
+    /// or other permissions, or is too short.
     pub fn load(path: &Path) -> Result<Self, Problem> {
         let content = read_private(path, "secret_file")?;
         Self::new(&content).ok_or_else(|| {
@@ -93,18 +93,18 @@ impl Secret {
         })
     }
 
-    /// The secret itself, for the file that keeps it, and for a node that joins.
+    /// Returns the plaintext, for writing the secret file and for a joining node.
     pub fn expose(&self) -> &str {
         &self.0
     }
 
-    /// By which it is told from others, and which tells nothing of it.
+    /// Returns an ID that distinguishes this secret from others and reveals nothing about it.
     pub fn id(&self, control_plane: &str) -> u64 {
         let bytes = self.bytes(&["id", control_plane]);
         bytes.iter().take(8).fold(0, |id, byte| id << 8 | u64::from(*byte))
     }
 
-    /// What the private names of standbys are made of: see [`Self::standby_mark`].
+    /// Derives the secret from which private standby names are made; see [`Self::standby_mark`].
     pub fn names(&self, control_plane: &str) -> Self {
         Self(self.derive(&["names", control_plane]).0)
     }
@@ -114,8 +114,8 @@ impl Secret {
         self.derive(&["rpc-token", control_plane])
     }
 
-    /// Password of `role` in `cluster`, for members that are not given one by file. The same on
-    /// every member: roles are replicated with the data.
+    /// Derives the password of `role` in `cluster`, for members without a password file. It is the
+    /// same on every member, because roles are replicated with the data.
     pub fn password(
         &self,
         control_plane: &str,
@@ -125,19 +125,19 @@ impl Secret {
         self.derive(&["password", control_plane, cluster.as_str(), role.label()])
     }
 
-    /// What tells the private name of `member` from every guess: with it a standby of `cluster` is known
-    /// to its primary. Others may read it, so that nothing else rests on it. It is asked of what
-    /// [`Self::names`] gives, which outlives the secret.
+    /// Derives the unguessable part of the private name by which a primary of `cluster` identifies
+    /// standby `member`. Others can read it, so nothing else may depend on it. Call this on the
+    /// result of [`Self::names`], which survives a rotation of the shared secret.
     pub fn standby_mark(&self, cluster: &ClusterName, member: &MemberName) -> Password {
         self.derive(&["standby-name", cluster.as_str(), member.as_str()])
     }
 
-    /// What the key of the authority that signs the nodes' certificates is made of.
+    /// Derives the seed of the CA key that signs the nodes' certificates.
     pub fn authority_seed(&self, control_plane: &str) -> [u8; 32] {
         self.bytes(&["authority", control_plane])
     }
 
-    /// What these parts give, as 64 hexadecimal digits.
+    /// Derives a value from `parts`, as 64 hexadecimal digits.
     fn derive(&self, parts: &[&str]) -> Password {
         Password(self.bytes(parts).iter().map(|b| format!("{b:02x}")).collect())
     }
@@ -160,7 +160,8 @@ impl Secret {
     }
 }
 
-/// Reads a password file, named by `key`: its first line, without the line end.
+/// Reads the first line of a password file, without the line ending. `key` is the option name for
+/// messages.
 pub(super) fn read_password(path: &Path, key: &str) -> Result<Password, Problem> {
     let content = read_private(path, key)?;
     let line = content.lines().next().unwrap_or_default();
@@ -172,27 +173,26 @@ pub(super) fn read_password(path: &Path, key: &str) -> Result<Password, Problem>
     Ok(Password(line.to_owned()))
 }
 
-/// Where systemd puts the credentials of services (manual page systemd.exec(5), "Credentials").
+/// Directory in which systemd provides credentials to services (systemd.exec(5), "Credentials").
 const CREDENTIALS: &str = "/run/credentials";
 
-/// The rights on a secret file that nobody but its owner may have. One that systemd hands to a service
-/// of another user than root is root's: that user reads it by an access list, which shows as rights of
-/// the group.
+/// Returns the mode bits that a secret file must not have. A systemd credential for a non-root
+/// service is owned by root and readable through an ACL, which shows as group read permission.
 fn others(path: &Path) -> u32 {
     let given = std::env::var_os("CREDENTIALS_DIRECTORY");
     let given = given.filter(|dir| !dir.is_empty()).is_some_and(|dir| path.starts_with(dir));
     if given || path.starts_with(CREDENTIALS) { 0o037 } else { 0o077 }
 }
 
-/// Reads a file that nobody but its owner may have rights on. Mode and content come from the same
-/// open file, so that it cannot be exchanged between the two looks.
+/// Reads a file that only its owner may access. Mode and content come from the same open file, so
+/// it cannot be swapped between the check and the read.
 ///
 /// # Errors
 /// The problem names `key` and the file, and never the content.
 pub fn read_private(path: &Path, key: &str) -> Result<String, Problem> {
     let refuse =
         |problem: String, mend: &str| Err(Problem::new(key, path.display(), problem, mend));
-    // A FIFO would block an ordinary open for ever.
+    // A FIFO would block an ordinary open forever.
     let opened = {
         use std::os::unix::fs::OpenOptionsExt;
         File::options().read(true).custom_flags(libc::O_NONBLOCK | libc::O_CLOEXEC).open(path)
@@ -222,7 +222,7 @@ pub fn read_private(path: &Path, key: &str) -> Result<String, Problem> {
             refuse(format!("is longer than {FILE_BYTES_MAX} bytes"), "check the path")
         }
         Ok(_) => Ok(content),
-        // The error of a wrong encoding carries no content.
+        // An encoding error does not include the content.
         Err(e) => refuse(format!("cannot be read: {e}"), "write it as plain text"),
     }
 }
@@ -291,7 +291,7 @@ mod tests {
         assert!(problem(&path).contains("longer than 4096"));
         write(&"x".repeat(32), 0o600);
         assert!(Secret::load(&path).is_ok());
-        // What systemd hands to a service of an ordinary user is root's, and read by an access list.
+        // A systemd credential for a non-root service is owned by root and read through an ACL.
         let credential = Path::new(CREDENTIALS).join("quorate.service/secret");
         assert_eq!((others(&path), others(&credential)), (0o077, 0o037));
         write("\nsecond\n", 0o600);

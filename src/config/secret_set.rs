@@ -10,32 +10,32 @@ use tracing::warn;
 
 use crate::{Config, Problem, Secret};
 
-/// The file in the data directory that keeps the secret in use.
+/// File in the data directory that stores the active secret.
 const FILE: &str = "secret.json";
 
-/// The secrets of a node.
+/// The secrets that a node currently holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Secrets {
     pub control_plane: String,
-    /// The one of the file.
+    /// The secret in `secret_file`.
     pub wanted: Secret,
-    /// One that the file had before it, while nothing else is agreed on: others may have proven to the
-    /// leader that they have it, and so may this node.
+    /// The previous content of `secret_file`, kept until another secret is committed. Other nodes,
+    /// and this one, may already have proven it to the leader.
     earlier: Option<Secret>,
-    /// The one that all nodes have. The same as is wanted, but while it is changed.
+    /// The active secret, which all nodes have. It equals `wanted` except during a rotation.
     pub used: Secret,
-    /// The one that was used before, of which passwords may still be made.
+    /// The previously active secret, from which passwords may still be derived.
     pub former: Option<Secret>,
-    /// What private names of standbys are made of.
+    /// Secret from which the private names of standbys are derived.
     pub names: Secret,
-    /// What the secret before the one in use has left: see [`SecretInForce::bridge`].
+    /// The cross-signed certificate from the last rotation. See [`SecretInForce::bridge`].
     pub bridge: Option<String>,
-    /// Whether all of it is agreed on. Before that no other secret is taken: a node of a version that
-    /// knows only one at a time could not follow.
+    /// Whether the active secret has been committed through Raft. Until then no other secret is
+    /// accepted, because a node of a version that supports only one secret could not follow.
     pub agreed: bool,
 }
 
-/// What is kept of them.
+/// Contents of `secret.json`.
 #[derive(Serialize, Deserialize)]
 pub struct Kept {
     used: String,
@@ -48,10 +48,10 @@ pub struct Kept {
     agreed: bool,
 }
 
-/// The secrets by which something may have been written that this node has to read, the newest first.
+/// Returns every secret that data read by this node may have been written with, newest first.
 ///
 /// # Errors
-/// The file cannot be used.
+/// Fails if `secret_file` is unusable.
 pub fn known(config: &Config) -> Result<Vec<Secret>, Problem> {
     let secrets = Secrets::load(config)?;
     let mut all: Vec<_> = secrets.all().into_iter().cloned().collect();
@@ -61,7 +61,7 @@ pub fn known(config: &Config) -> Result<Vec<Secret>, Problem> {
 }
 
 impl Secrets {
-    /// One alone, as at the first start of a node.
+    /// Creates the state for a single secret, as at a node's first start.
     pub fn first(control_plane: &str, secret: Secret) -> Self {
         let names = secret.names(control_plane);
         let (used, control_plane) = (secret.clone(), control_plane.to_owned());
@@ -77,10 +77,10 @@ impl Secrets {
         }
     }
 
-    /// Those of this node: the one of the file, and what was kept.
+    /// Loads the secrets from `secret_file` and the saved state.
     ///
     /// # Errors
-    /// The file cannot be used.
+    /// Fails if `secret_file` is unusable.
     pub fn load(config: &Config) -> Result<Self, Problem> {
         let file = Secret::load(&config.secret_file)?;
         let path = config.node.data_dir.join(FILE);
@@ -123,12 +123,12 @@ impl Secrets {
         secret.id(&self.control_plane)
     }
 
-    /// Whether the one in use is on its way out.
+    /// Checks whether the active secret is being replaced.
     pub fn change(&self) -> bool {
         self.wanted != self.used
     }
 
-    /// The file has this one now.
+    /// Records the current content of `secret_file`.
     pub fn want(&mut self, file: Secret) {
         if !self.agreed || file == self.wanted {
             return;
@@ -137,13 +137,13 @@ impl Secrets {
         self.earlier = Some(before).filter(|before| *before != self.used && *before != self.wanted);
     }
 
-    /// Every one that is accepted, the wanted one first, the one in use last.
+    /// Returns all accepted secrets, with the configured one first and the active one last.
     pub fn all(&self) -> Vec<&Secret> {
         let changes = self.change().then_some(&self.used);
         [Some(&self.wanted), self.earlier.as_ref(), changes].into_iter().flatten().collect()
     }
 
-    /// Takes over what is agreed on. `false` where this node does not have that secret.
+    /// Applies the committed secret. Returns false if this node does not have it.
     pub fn agree(&mut self, agreed: &SecretInForce) -> bool {
         self.agreed = true;
         if let Some(names) = Secret::new(&agreed.names) {
@@ -183,7 +183,8 @@ mod tests {
         assert!(one.agree(&first));
         one.want(secret("b"));
         assert!(one.change());
-        // Put back, it is as it was; and one that others have seen here is still accepted.
+        // Restoring the old secret ends the rotation, but the one that peers have seen is still
+        // accepted.
         let mut back = one.clone();
         back.want(secret("a"));
         assert_eq!((back.change(), back.all().len()), (false, 2));
@@ -196,12 +197,12 @@ mod tests {
             assert_eq!(node.former, Some(secret("a")));
         }
         assert!(!one.change() && back.change() && third.change());
-        // A node that has only the new one learns what names are made of.
+        // A node that has only the new secret adopts the committed secret for standby names.
         let mut late = Secrets::first("cp", secret("b"));
         assert_ne!(late.names, first_names);
         assert!(late.agree(&next));
         assert_eq!(late.names, first_names);
-        // One that has only the former is told so.
+        // A node that has only the old secret detects that.
         assert!(!Secrets::first("cp", secret("a")).agree(&next));
     }
 

@@ -1,7 +1,7 @@
-//! The specification of a cluster as TOML: a section `[[cluster]]` of a file, the definition of a
-//! cluster that is to be created, and the document that an operator shows, edits and applies.
+//! Converts cluster specs from and to TOML: a `[[cluster]]` section of a configuration file, the
+//! definition of a new cluster, and the document that an operator shows, edits and applies.
 //!
-//! Owns both directions. The keys and the rules are the domain's.
+//! The domain defines the keys and their rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,21 +17,21 @@ use toml::{Table, Value};
 use crate::reader::{Section, kind};
 use crate::{Problem, timing};
 
-/// Keys that a document may not have, and why.
+/// Keys that cannot be changed and so must not appear in a document, each with the reason.
 const FIXED: [(&str, &str); 3] = [
     ("name", "is the name of the cluster, which never changes"),
     ("bootstrap_members", "counted before there was data, and never changes"),
     ("timing", "never changes: leases that are held rest on it"),
 ];
 
-/// Every key that a document may have, and those that are refused with their reason.
+/// Returns all keys that a document may have, and those that are refused with a reason.
 pub fn specification_keys() -> impl Iterator<Item = &'static str> {
     let fixed = FIXED.iter().map(|(key, _)| *key);
     KEYS.iter().map(|key| key.name).chain(fixed).chain(["strict"])
 }
 
-/// Reads a document. `members` are those of the cluster now: defaults and bounds depend on how many
-/// there are.
+/// Parses a spec document. `members` are the cluster's current members; defaults and bounds depend
+/// on their number.
 ///
 /// # Errors
 /// Every problem that was found.
@@ -51,11 +51,11 @@ pub fn specification(
     named(name, table, Timing::default(), found)
 }
 
-/// Reads the definition of a cluster that is to be created: the keys of one `[[cluster]]` without
-/// its name, and `[timing]` where other times than the usual are wanted.
+/// Parses the definition of a new cluster: the keys of one `[[cluster]]` without its name, and
+/// optionally `[timing]`.
 ///
 /// # Errors
-/// All problems at once, each with its key and what to do.
+/// All problems at once, each with its key and a hint.
 pub fn definition(name: &ClusterName, text: &str) -> Result<ClusterSpec, Vec<Problem>> {
     let mut table: Table = text.parse().map_err(|e: toml::de::Error| {
         let problem = e.message().trim().replace('\n', ", ");
@@ -91,7 +91,7 @@ fn named(
     }
 }
 
-/// Reads a section `[[cluster]]`; `None` where anything is wrong with it.
+/// Reads a `[[cluster]]` section; `None` if it has any problem.
 pub(super) fn read(
     mut s: Section,
     timing: Timing,
@@ -144,7 +144,7 @@ pub(super) fn read(
     if strict {
         spec.write_quorum_min = spec.write_quorum;
     }
-    // Where a value could not be read, how it goes with others would only add noise.
+    // If a value could not be read, checking it against others would only add noise.
     let clean = s.is_clean() && below.is_empty();
     let mut judged = if clean { problems(&spec, count) } else { entries(&spec, count) };
     judged.retain(|p| below.iter().all(|b| b.key != s.key(&p.key)));
@@ -154,7 +154,7 @@ pub(super) fn read(
     }
     s.finish(found);
     found.append(&mut below);
-    // Names of settings have no case.
+    // PostgreSQL parameter names are case-insensitive.
     let parameters = std::mem::take(&mut spec.parameters).into_iter();
     spec.parameters = parameters.map(|(name, value)| (name.to_ascii_lowercase(), value)).collect();
     clean.then_some((name?, spec))
@@ -180,7 +180,7 @@ fn bootstrap_members(s: &mut Section) -> BTreeSet<MemberName> {
     members
 }
 
-/// The settings under the names as they are written, each value as text without quotes.
+/// Reads PostgreSQL parameters, keeping the names as written and each value as unquoted text.
 fn parameters(mut s: Section, found: &mut Vec<Problem>) -> BTreeMap<String, String> {
     let mut out = BTreeMap::new();
     for (key, value) in s.rest() {
@@ -229,7 +229,7 @@ fn database(mut s: Section, found: &mut Vec<Problem>) -> DatabaseSpec {
     database
 }
 
-/// The document of a specification, with every key that has a value.
+/// Converts a spec to a TOML document with every key that has a value.
 pub fn document(spec: &ClusterSpec) -> Table {
     let value = |key: &specification::Key| match &key.form {
         Form::Mode => Some(mode_name(spec.synchronous).into()),
@@ -243,7 +243,8 @@ pub fn document(spec: &ClusterSpec) -> Table {
     KEYS.iter().filter_map(|key| Some((key.name.to_owned(), value(key)?))).collect()
 }
 
-/// A list or a table as TOML, without what is empty in it; `None` where it is empty itself.
+/// Converts a list or table to TOML, omitting empty fields of its entries; `None` if it is empty
+/// itself.
 fn filled(value: impl Serialize) -> Option<Value> {
     let empty = |value: &Value| match value {
         Value::Array(items) => items.is_empty(),

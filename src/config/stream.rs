@@ -1,24 +1,25 @@
-//! The section `[member.stream]`: where a member that follows another data centre gets the log at once.
+//! Section `[member.stream]`: streaming replication from another data center to a member of a
+//! standby cluster.
 
 use std::path::{Path, PathBuf};
 
 use crate::reader::Section;
 use crate::{Address, Problem};
 
-/// The members of the other data centre, and how they let this one in.
+/// The upstream members in the other data center, and the credentials for them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stream {
-    /// Where they are. It streams from whichever is the primary.
+    /// Addresses of the upstream members. The member streams from whichever is the primary.
     pub from: Vec<Address>,
-    /// A role that may replicate.
+    /// A role with the replication privilege.
     pub user: String,
-    /// The file with its password.
+    /// File with the role's password.
     pub password_file: PathBuf,
-    /// Whether they have to encrypt, and to prove that they know the password.
+    /// Whether the upstream must use TLS and prove that it knows the password.
     pub encryption_required: bool,
 }
 
-/// Reads the section. Relative paths are meant from `base`.
+/// Reads the `[member.stream]` section. Relative paths are resolved against `base`.
 pub(super) fn read(mut s: Section, base: &Path, problems: &mut Vec<Problem>) -> Option<Stream> {
     let example = "[\"10.0.0.1:5432\", \"10.0.0.2:5432\"]";
     let from = s.texts("from", example);

@@ -1,4 +1,4 @@
-//! What is accepted, how problems are told, and (in `refusals`) every refusal.
+//! Tests of accepted configurations, defaults and error reporting.
 
 mod refusals;
 
@@ -112,7 +112,7 @@ fn a_valid_file_gets_the_documented_defaults() {
 
 #[test]
 fn forms_that_are_accepted() {
-    // How commits are protected, where nothing is said of it: by the number of members.
+    // The default synchronous mode depends on the number of members.
     let protection = |text: &str| {
         let config = parse(text).unwrap();
         let cluster = only(&config);
@@ -223,7 +223,7 @@ fn the_port_of_health_checks_is_left_to_who_has_it() {
     let listen = |text: &str| parse(text).unwrap().http.listen.map(|l| l.to_string());
     assert_eq!(listen(GOOD).as_deref(), Some("10.0.0.1:8008"));
     assert_eq!(listen(&edited("[timing]", "[http]\nlisten = \"off\"\n[timing]")), None);
-    // A file that was good before there was such a port still is.
+    // A configuration that was valid before the HTTP port existed must stay valid.
     let taken = parse(&GOOD.replace("10.0.0.1:7401", "10.0.0.1:8008")).unwrap();
     assert_eq!(taken.http.listen, None);
     assert_eq!(taken.warnings[0].key, "http.listen");

@@ -1,8 +1,6 @@
-//! Times of Raft and of leases, and the rules that their order must keep.
+//! Raft and lease timing options, and the constraints between them.
 //!
-//! Owns [`Raft`]'s times, and every sum between them and those of leases.
-//!
-//! One line of time, from a renewal that was sent at `s` and is the last one acknowledged:
+//! The timeline after the last acknowledged lease renewal, which was sent at `s`:
 //!
 //! ```text
 //! s     s+renew          s+suspect   s+ttl-fence_margin  s+ttl-kill_margin   s+ttl*(1+rho)/(1-rho)
@@ -20,20 +18,21 @@ use crate::reader::Section;
 /// Section `[raft]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Raft {
-    /// Identity of this node's controller; `None` on a node that is none.
+    /// Raft ID of this node's controller; `None` if the node is not a controller.
     pub node_id: Option<NodeId>,
-    /// This node was added to a group that exists: with an empty store it joins, and never founds.
+    /// Whether this node was added to an existing group. With an empty store it then joins, and
+    /// never bootstraps a new group.
     pub join: bool,
-    /// Time between two heartbeats of the Raft leader, in milliseconds.
+    /// Interval between heartbeats of the Raft leader, in milliseconds.
     pub heartbeat_ms: u64,
-    /// Shortest election timeout, in milliseconds.
+    /// Minimum election timeout, in milliseconds.
     pub election_min_ms: u64,
-    /// Longest election timeout, in milliseconds.
+    /// Maximum election timeout, in milliseconds.
     pub election_max_ms: u64,
 }
 
-/// Time in which a lost leader is replaced, in the bad case that is planned for: one election that
-/// is split, one that is not, and two heartbeats in which the members find the new leader.
+/// Returns the worst-case time planned for replacing a lost leader: one split election, one
+/// successful election, and two heartbeats for members to find the new leader.
 fn reelection_ms(raft: &Raft) -> u64 {
     raft.election_max_ms.saturating_mul(2).saturating_add(raft.heartbeat_ms.saturating_mul(2))
 }
@@ -52,7 +51,7 @@ pub(super) fn read_raft(mut s: Section, problems: &mut Vec<Problem>) -> Option<R
     clean.then_some(raft)
 }
 
-/// Reads `[timing]`: the times of leases, and how often members report, in milliseconds.
+/// Reads `[timing]`: the lease timing, and the members' report interval in milliseconds.
 pub(super) fn read_timing(mut s: Section, problems: &mut Vec<Problem>) -> Option<(Timing, u64)> {
     let timing = Timing {
         renew_ms: s.number_or("renew_ms", 20..=60_000, 500),
@@ -60,7 +59,7 @@ pub(super) fn read_timing(mut s: Section, problems: &mut Vec<Problem>) -> Option
         fence_margin_ms: s.number_or("fence_margin_ms", 1..=600_000, 300),
         kill_margin_ms: s.number_or("kill_margin_ms", 1..=600_000, 200),
         suspect_ms: s.number_or("suspect_ms", 50..=600_000, 2200),
-        // Below 1000: time daemons slew CLOCK_BOOTTIME by up to 500 ppm on either side.
+        // At least 1000, because time daemons slew CLOCK_BOOTTIME by up to 500 ppm on either side.
         clock_error_ppm: s.number_or("clock_error_ppm", 1000..=100_000, 10_000),
     };
     let report_ms = s.number_or("report_ms", 50..=60_000, 500);
@@ -69,7 +68,7 @@ pub(super) fn read_timing(mut s: Section, problems: &mut Vec<Problem>) -> Option
     clean.then_some((timing, report_ms))
 }
 
-/// Holds the order between the times. Every rule says its sum in numbers.
+/// Checks the constraints between the timing options. Each message shows its arithmetic.
 pub(super) fn check(raft: &Raft, timing: &Timing, report_ms: u64, problems: &mut Vec<Problem>) {
     let Raft { heartbeat_ms, election_min_ms, election_max_ms, .. } = raft;
     let Timing { renew_ms, ttl_ms, fence_margin_ms, kill_margin_ms, suspect_ms, .. } = timing;
@@ -92,8 +91,8 @@ pub(super) fn check(raft: &Raft, timing: &Timing, report_ms: u64, problems: &mut
         ),
         format!("raise it to {least} or more, or lower raft.heartbeat_ms"),
     );
-    // Timeouts are drawn between the two. Without a spread, candidates split the vote again and
-    // again.
+    // Election timeouts are drawn between the two bounds. Without a spread, candidates split the
+    // vote repeatedly.
     rule(
         election_max_ms > election_min_ms,
         "raft.election_max_ms",
@@ -114,7 +113,8 @@ pub(super) fn check(raft: &Raft, timing: &Timing, report_ms: u64, problems: &mut
         ),
         format!("raise it above {twice}, or lower timing.renew_ms"),
     );
-    // While Raft elects, no renewal is acknowledged; that is no sign of a dead primary.
+    // No renewal is acknowledged during a Raft election, which does not mean that the primary is
+    // dead.
     rule(
         *suspect_ms >= reelection_ms,
         "timing.suspect_ms",
@@ -131,8 +131,8 @@ pub(super) fn check(raft: &Raft, timing: &Timing, report_ms: u64, problems: &mut
         format!("is not below ttl_ms = {ttl_ms}: a lease would end before it begins"),
         format!("lower it below {ttl_ms}"),
     );
-    // The holder's side of the rule above: up to one renew_ms has passed since the last renewal
-    // when the leader is lost.
+    // The election rule from the lease holder's side: up to `renew_ms` has already passed since the
+    // last renewal when the leader is lost.
     let need = reelection_ms.saturating_add(*renew_ms);
     rule(
         stop_ms >= need,
@@ -146,8 +146,8 @@ pub(super) fn check(raft: &Raft, timing: &Timing, report_ms: u64, problems: &mut
             need.saturating_add(*fence_margin_ms)
         ),
     );
-    // Closing and sealing run while the lease runs out. Closing later gains nothing and delays
-    // every takeover.
+    // Closing the epoch and sealing overlap with the lease's expiry. Closing later gains nothing
+    // and delays every failover.
     rule(
         *suspect_ms < stop_ms,
         "timing.suspect_ms",
@@ -166,7 +166,7 @@ pub(super) fn check(raft: &Raft, timing: &Timing, report_ms: u64, problems: &mut
         ),
         format!("lower it below {fence_margin_ms}, or raise timing.fence_margin_ms"),
     );
-    // The rate of the clocks is accounted for by takeover_wait; this margin is for the kill itself.
+    // `takeover_wait` accounts for clock drift; this margin is for the kill itself.
     let takeover_ms = timing.takeover_wait().as_micros().div_ceil(1000);
     let kill_ms = ttl_ms.saturating_sub(*kill_margin_ms);
     rule(
@@ -178,8 +178,7 @@ pub(super) fn check(raft: &Raft, timing: &Timing, report_ms: u64, problems: &mut
         ),
         format!("raise it to {KILL_MARGIN_MS_MIN} or more, and timing.fence_margin_ms above it"),
     );
-    // The leader chooses by what members reported; it must have heard each in the time in which it
-    // judges.
+    // The leader decides from member reports, so each member must report within `suspect_ms`.
     rule(
         report_ms < *suspect_ms,
         "timing.report_ms",

@@ -20,10 +20,10 @@ const SIZE_UNITS: &[(&str, u64)] = &[
 /// With three, `"1.000s"` could be meant as a thousand seconds.
 const DECIMALS_MAX: usize = 2;
 
-/// The unit in which an option counts.
+/// The base unit of an option.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct BaseUnit {
-    /// In the plural, for messages.
+    /// Plural name, for messages.
     pub(super) name: &'static str,
     size: u64,
     units: &'static [(&'static str, u64)],

@@ -1,17 +1,17 @@
-//! The log of what is decided: each change once, by the leader that has proposed it.
+//! Logs each committed decision once, on the leader that proposed it.
 
 use quorate_domain::ControlState;
 use quorate_domain::command::Reply;
 use quorate_types::ClusterName;
 use tracing::info;
 
-/// The operation under way in a cluster.
+/// Returns the ID of the operation running in a cluster.
 pub fn under_way(state: &ControlState, cluster: &ClusterName) -> Option<u64> {
     state.cluster(cluster)?.operation.as_ref().map(|operation| operation.id)
 }
 
-/// Says that a change was agreed on, and why, or who asked for it. `state` has it, since an entry of `term`;
-/// `before` is the operation that was under way.
+/// Logs a committed change with its reason or requester. `state` already includes the change, which
+/// was committed in `term`. `before` is the operation that was running before it.
 pub fn log(
     (state, term): (&ControlState, u64),
     (cluster, change): (Option<&ClusterName>, &str),

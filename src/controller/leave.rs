@@ -1,4 +1,4 @@
-//! The last thing that a controller does when its node ends in order.
+//! Transfers Raft leadership when a node shuts down cleanly.
 
 use std::time::Duration;
 
@@ -6,12 +6,13 @@ use tracing::warn;
 
 use crate::Consensus;
 
-/// Most log entries that a successor may lack.
+/// Maximum number of Raft log entries that a successor may lag behind.
 const LAG_ENTRIES_MAX: u64 = 10;
-/// How long the end of the node waits for it.
+/// Maximum time that shutdown waits for the transfer.
 const HAND_OVER: Duration = Duration::from_millis(700);
 
-/// A leader that ends in order hands its leadership over first: its followers need not find out.
+/// Transfers leadership if this node is the leader, so that followers need not wait for an election
+/// timeout.
 pub async fn leave_leadership<R: Consensus>(raft: &R) {
     if !raft.role().get().is_leader {
         return;

@@ -1,8 +1,9 @@
-//! Raises the level of features once everybody knows a higher one.
+//! Raises the feature level once all nodes support a higher one.
 //!
-//! Everybody are all members of the Raft group, learners too, and the agents of all members: silence
-//! is no consent. It runs in the task that changes the nodes, so that no older controller comes in
-//! between the question and the command; after it none is let in.
+//! All members of the Raft group, including learners, and the agents of all members must confirm
+//! it; a node that does not respond blocks the raise. This runs in the task that changes the Raft
+//! membership, so that no older controller can join between the check and the command. After the
+//! raise, none is admitted.
 
 use std::time::Duration;
 
@@ -17,24 +18,23 @@ use crate::Consensus;
 
 use crate::Memory;
 
-/// How often everybody is asked while a higher level is known here.
+/// Interval between checks while this node supports a higher level than the one in use.
 const ASK_EVERY: Duration = Duration::from_secs(5);
-/// How long the command may take.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(3);
 
-/// What a leader remembers between its attempts.
+/// The leader's state between attempts to raise the feature level.
 #[derive(Debug, Default)]
 pub(super) struct Raising {
     asked_at: Option<BootTime>,
-    /// What was proposed: it may take effect at any time.
+    /// The highest level proposed so far. It may take effect at any time.
     proposed: Level,
-    /// Why the level was not raised, as said last.
+    /// The last logged reason why the level was not raised.
     waits: String,
 }
 
 impl Raising {
-    /// Raises the level where that is possible. `anchor` is the leadership and the membership that
-    /// this was begun with.
+    /// Raises the level if possible. `anchor` identifies the leadership and Raft membership under
+    /// which this attempt started.
     pub(super) async fn consider<R: Consensus>(
         &mut self,
         raft: &R,
@@ -75,7 +75,8 @@ impl Raising {
         }
     }
 
-    /// Whether this step may be taken: a node comes in only where it knows the features in use.
+    /// Checks whether a membership step may be taken: a node may join only if it supports the
+    /// features in use.
     pub(super) async fn admits<R: Consensus>(
         &self,
         raft: &R,
@@ -103,13 +104,13 @@ impl Raising {
     }
 }
 
-/// The level in use, as the leader of `term` knows it: not before it has applied an entry of its own,
-/// since one from before may have raised the level.
+/// Returns the level in use as the leader of `term` knows it. It is unknown until the leader has
+/// applied an entry of its own term, because an earlier entry may have raised the level.
 fn in_use(applied: &Applied, term: u64) -> Option<Level> {
     (applied.term == term).then_some(applied.state.level)
 }
 
-/// The highest level that all members of the group know.
+/// Returns the highest level that all members of the Raft group support.
 async fn common<R: Consensus>(raft: &R) -> Result<Level, String> {
     let answers = raft.levels(None).await;
     let metrics = raft.metrics();
@@ -135,7 +136,8 @@ mod tests {
     #[test]
     fn a_leader_that_is_behind_does_not_know_the_level() {
         let state = ControlState { level: Level::SECOND, ..Default::default() };
-        // Terms of the last entry that is applied: the raise may be among those that are not.
+        // `term` is that of the last applied entry; the raise may be among the entries not yet
+        // applied.
         let applied = |term| Applied { state: Arc::new(state.clone()), index: 9, term };
         assert_eq!(in_use(&applied(2), 3), None);
         assert_eq!(in_use(&applied(3), 3), Some(Level::SECOND));

@@ -1,9 +1,8 @@
-//! The leader's loop: observe, plan, propose.
+//! The Raft leader's control loop: observe, plan, propose.
 //!
-//! Owns the leader's memory (observations and the ledger of leases), the loop that plans, and the
-//! answers to agents. Every controller runs it; it acts only while its node leads the Raft group,
-//! and forgets everything when it gains that anew. May import the domain, the session's messages,
-//! the Raft handle, `view`, `watch`, the runtime, the clock, and for its side of gRPC `net` and the generated code.
+//! This module holds the leader's in-memory state (observations and the lease ledger), the planning
+//! loop, and the RPC service for agents. Every controller runs it. It acts only while its node is
+//! the Raft leader, and discards its memory each time it becomes leader.
 
 mod consensus;
 pub mod decided;

@@ -1,4 +1,4 @@
-//! What a leader remembers, and what it shows of it.
+//! The Raft leader's in-memory state: member reports, the lease ledger and planner findings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,29 +18,29 @@ use quorate_raft::Role;
 use quorate_types::{BootTime, ClusterName, Epoch, MemberName};
 use tokio::sync::Notify;
 
-/// The memory of one controller. It is empty while the node does not lead.
+/// In-memory state of a controller. It is empty while the node is not the leader.
 #[derive(Default)]
 pub struct Memory {
     inner: Mutex<Option<Leadership>>,
-    /// Wakes the loop that plans.
+    /// Wakes the planning loop.
     pub(super) wake: Notify,
 }
 
-/// Everything that one leadership of the Raft group knows. A later leadership of the same node
-/// begins with nothing of it: its timers would be stale.
+/// The state of one term as Raft leader. A later term of the same node starts empty, because the
+/// timers would be stale.
 pub(super) struct Leadership {
     pub(super) ledger: LeaderLedger,
     pub(super) observations: BTreeMap<ClusterName, Observations>,
     pub(super) findings: BTreeMap<ClusterName, Vec<Finding>>,
-    /// Clusters whose members have reported since the planner looked at them.
+    /// Clusters whose members have reported since the planner last examined them.
     pub(super) heard: BTreeSet<ClusterName>,
-    /// Registrations that were refused last, and when.
+    /// The latest refused registration of each member, with its time.
     pub(super) refused: BTreeMap<(ClusterName, MemberName), (BootTime, Rejection)>,
-    /// What PostgreSQL of each cluster knows of its settings.
+    /// The catalog of PostgreSQL parameters of each cluster.
     pub(super) catalogues: BTreeMap<ClusterName, Arc<Catalogue>>,
 }
 
-/// How long a refused registration is shown: the member asks again much more often.
+/// How long a refused registration is shown. The member retries much more often.
 const REFUSED_FOR: Duration = Duration::from_secs(10);
 
 impl Leadership {
@@ -56,7 +56,7 @@ impl Leadership {
         }
     }
 
-    /// Refused registrations of a cluster, as findings.
+    /// Returns the recently refused registrations of a cluster as findings.
     pub(super) fn refusals(&self, cluster: &ClusterName, now: BootTime) -> Vec<Finding> {
         let own = self.refused.iter().filter(|((c, _), _)| c == cluster);
         let recent = own.filter(|(_, (at, _))| now.since(*at) <= REFUSED_FOR);
@@ -76,11 +76,12 @@ impl Memory {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes the memory fit the role: a fresh one for a new term, none without leadership.
+    /// Updates the memory to match the Raft role: fresh for a new term, empty without leadership.
+    /// Returns `true` if a leadership begins.
     ///
-    /// The ledger begins now, not when the election was won: a renewal that arrived in between was
-    /// noted in the memory that is replaced here, and it must not count less than the election.
-    /// `true` where a leadership begins.
+    /// The ledger starts now, not when the election was won. A renewal that arrived in between was
+    /// recorded in the memory that is replaced here, and the new ledger must cover it as it covers
+    /// the election.
     pub(super) fn follow_role(&self, role: &Role, clock: &impl Clock) -> bool {
         let mut inner = self.lock();
         match &*inner {
@@ -105,7 +106,7 @@ impl Memory {
         role.established
     }
 
-    /// Takes a report in; `false` where this node does not lead.
+    /// Records a member's report. Returns `false` if this node is not the leader.
     pub(super) fn report(
         &self,
         cluster: ClusterName,
@@ -122,15 +123,16 @@ impl Memory {
         true
     }
 
-    /// Whether a catalogue is wanted of a member whose PostgreSQL has this major version; 0 where it
-    /// does not run. While members run different versions the older one counts, which knows less.
+    /// Checks whether a parameter catalog is needed from a member with this PostgreSQL major
+    /// version, which is 0 if it is not running. With mixed versions the older one is used, because
+    /// it knows fewer parameters.
     pub(super) fn lacks_catalogue(&self, cluster: &ClusterName, major: u32) -> bool {
         let inner = self.lock();
         let Some(leadership) = &*inner else { return false };
         major > 0 && leadership.catalogues.get(cluster).is_none_or(|known| major < known.major)
     }
 
-    /// Takes a catalogue in; `false` where this node does not lead.
+    /// Stores a parameter catalog. Returns `false` if this node is not the leader.
     pub(super) fn learn_catalogue(&self, cluster: ClusterName, catalogue: Catalogue) -> bool {
         let mut inner = self.lock();
         let Some(leadership) = &mut *inner else { return false };
@@ -138,9 +140,9 @@ impl Memory {
         true
     }
 
-    /// The highest level of features that the agents of all members know now; an error names one that
-    /// does not report. What it said before it fell silent is no answer: it may come back as an older
-    /// version.
+    /// Returns the highest feature level that the agents of all members currently support, or an
+    /// error naming a member that does not report. An old report does not count, because the member
+    /// may come back with an older version.
     pub(super) fn known_by_agents(
         &self,
         state: &ControlState,
@@ -162,7 +164,7 @@ impl Memory {
         Ok(known)
     }
 
-    /// Notes how a registration ended.
+    /// Records the outcome of a registration.
     pub(super) fn registered(
         &self,
         cluster: &ClusterName,
@@ -179,7 +181,8 @@ impl Memory {
         }
     }
 
-    /// Notes that renewals have arrived. The term says to which leadership the tickets belong.
+    /// Records the arrival of lease renewals. Returns their tickets and the term to which they
+    /// belong.
     pub(super) fn arrive(
         &self,
         claims: impl Iterator<Item = (ClusterName, Epoch)>,
@@ -192,8 +195,8 @@ impl Memory {
         Some((leadership.ledger.term(), tickets))
     }
 
-    /// Settles renewals; `false` where the leadership that they arrived in is over, so that none
-    /// may be acknowledged.
+    /// Acknowledges or refuses pending renewals. Returns `false` if the leadership in which they
+    /// arrived has ended; none may be acknowledged then.
     pub(super) fn settle(&self, term: u64, verdicts: &[(Ticket, bool)]) -> bool {
         let mut inner = self.lock();
         let Some(leadership) = inner.as_mut().filter(|l| l.ledger.term() == term) else {
@@ -210,7 +213,8 @@ impl Memory {
         all_known
     }
 
-    /// What is known of these members of a cluster; nothing where this node does not lead.
+    /// Returns the leader's view of these members of a cluster; empty if this node is not the
+    /// leader.
     pub(super) fn presence<'a>(
         &self,
         cluster: &ClusterName,
@@ -221,7 +225,7 @@ impl Memory {
         let Some(leadership) = &*inner else { return BTreeMap::new() };
         let observations = leadership.observations.get(cluster);
         let position = |report: &Report| match &report.condition {
-            // Of one that does not stream it is not known whether it is on the primary's log.
+            // A standby that is not streaming may have diverged from the primary's WAL.
             Condition::Standby(view) => view.streaming.map(|_| view.replay),
             Condition::Primary(view) => Some(view.flushed),
             _ => None,
@@ -255,8 +259,8 @@ impl Memory {
         members.map(|name| (name.clone(), of(name))).collect()
     }
 
-    /// What the leader sees of each cluster; nothing where this node does not lead. A renewal that
-    /// comes meanwhile waits for the copy of one cluster at most.
+    /// Returns the leader's view of each cluster; empty if this node is not the leader. The lock is
+    /// taken per cluster, so a concurrent renewal waits for at most one copy.
     pub fn clusters(&self, now: BootTime) -> BTreeMap<ClusterName, ClusterView> {
         let names = |l: &Leadership| l.observations.keys().cloned().collect();
         let names: Vec<ClusterName> = self.lock().as_ref().map(names).unwrap_or_default();

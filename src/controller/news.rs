@@ -1,7 +1,7 @@
-//! When what agents are told has changed last.
+//! Tracks the Raft log index at which the state sent to agents last changed, per cluster.
 //!
-//! An agent waits for news of the clusters of its own members. With a thousand clusters something is agreed on
-//! all the time, and whoever has nothing to do with it is neither woken nor told.
+//! An agent waits for changes to the clusters of its own members. With a thousand clusters
+//! something is committed all the time, so unaffected agents are neither woken nor sent anything.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -12,20 +12,21 @@ use quorate_host::watch;
 use quorate_raft::Applied;
 use quorate_types::ClusterName;
 
-/// The log index of the last change of each, or a later one: then somebody is told once more.
+/// The Raft log index of the last change of each cluster. An index may be too high, which only
+/// causes a redundant update.
 pub(super) struct News(Mutex<Inner>);
 
 struct Inner {
     seen: Arc<Applied>,
-    /// Of what concerns every agent.
+    /// Last change that concerns every agent.
     common: watch::Sender<u64>,
-    /// Of which clusters there are: for whoever asks for one that is not there.
+    /// Last change to the set of clusters, for agents that ask for one that does not exist.
     names: watch::Sender<u64>,
     clusters: BTreeMap<ClusterName, watch::Sender<u64>>,
 }
 
 impl News {
-    /// Everything counts as changed just now.
+    /// Creates an index in which everything counts as just changed.
     pub(super) fn new(seen: Arc<Applied>) -> Self {
         let changed = || watch::Sender::new(seen.index);
         let clusters = seen.state.clusters.keys().map(|name| (name.clone(), changed())).collect();
@@ -36,7 +37,8 @@ impl News {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Looks at what was agreed on since. Several tell of it, in any order.
+    /// Records the changes since the last seen state. Several callers may supply states in any
+    /// order.
     pub(super) fn take(&self, now: Arc<Applied>) {
         let inner = &mut *self.lock();
         if now.index <= inner.seen.index {
@@ -73,7 +75,7 @@ impl News {
         *seen = now;
     }
 
-    /// Follows what concerns an agent with members of these clusters.
+    /// Subscribes to the changes that concern an agent with members in these clusters.
     pub(super) fn of(&self, clusters: &[ClusterName]) -> Followed {
         let inner = self.lock();
         let of = |name| inner.clusters.get(name).unwrap_or(&inner.names).subscribe();
@@ -81,7 +83,7 @@ impl News {
     }
 }
 
-/// Whether something else was changed that agents are told, beside clusters.
+/// Checks whether anything that agents receive has changed outside the clusters.
 fn concerns_all(before: &ControlState, now: &ControlState) -> bool {
     before.level != now.level
         || before.access.revision != now.access.revision
@@ -89,7 +91,7 @@ fn concerns_all(before: &ControlState, now: &ControlState) -> bool {
         || before.removed_clusters != now.removed_clusters
 }
 
-/// Takes in what is agreed on, as long as somebody holds `news` and the store is open.
+/// Feeds applied states into the index until it is dropped or the Raft store closes.
 pub(super) async fn follow(news: Weak<News>, mut applied: watch::Receiver<Arc<Applied>>) {
     loop {
         let latest = applied.borrow_and_update().clone();
@@ -103,16 +105,16 @@ pub(super) async fn follow(news: Weak<News>, mut applied: watch::Receiver<Arc<Ap
     }
 }
 
-/// What one agent follows.
+/// One agent's subscription to changes.
 pub(super) struct Followed(Vec<watch::Receiver<u64>>);
 
 impl Followed {
-    /// The log index of the last change.
+    /// Returns the Raft log index of the last change.
     pub(super) fn changed(&self) -> u64 {
         self.0.iter().map(watch::Receiver::get).max().unwrap_or_default()
     }
 
-    /// Waits for another one. Safe to cancel.
+    /// Waits for the next change. Cancel-safe.
     pub(super) async fn another(&mut self) {
         let each = self.0.iter_mut().map(|one| Box::pin(one.another()) as Boxed<'_, ()>);
         runtime::first_of(each.collect()).await;
@@ -133,7 +135,7 @@ mod tests {
         ClusterName::new(format!("c{n}")).unwrap()
     }
 
-    /// The state after one more entry.
+    /// Returns the state after one more entry.
     fn then(before: &Arc<Applied>, change: impl FnOnce(&mut ControlState)) -> Arc<Applied> {
         let mut after = Applied::clone(before);
         after.index += 1;
@@ -167,7 +169,7 @@ mod tests {
         assert_eq!(next(&|state| run(state, name(10), create())), (1, 3, 4));
         assert_eq!(next(&|state| state.level = Level::SECOND), (5, 5, 5));
         assert_eq!(next(&|state| _ = state.clusters.remove(&name(1))), (6, 5, 6));
-        // Whoever asks from now on follows the cluster itself.
+        // New subscribers follow the cluster itself.
         assert_eq!((followed(10).changed(), followed(1).changed()), (5, 6));
         assert_eq!(next(&|state| run(state, name(10), pause())), (6, 5, 6));
         assert_eq!(followed(10).changed(), 7);

@@ -1,9 +1,9 @@
-//! Carries changes of the nodes on, while this node leads.
+//! Carries out node additions and removals while this node is the Raft leader.
 //!
-//! The change is agreed on before anything is done for it, so it goes on under the next leader and
-//! after a restart of all of them. Every pass looks anew at the agreed state and at the membership
-//! in force; what it decides is bound to both, so a pass that is late does nothing. It runs beside
-//! the loop that plans, which no change of the membership holds up.
+//! A change is committed before any step is taken, so it continues under the next leader and after
+//! a restart of all controllers. Every pass rereads the replicated state and the effective Raft
+//! membership. Its decision is conditional on both, so a late pass has no effect. This task is
+//! separate from the planning loop, so a membership change never blocks planning.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,14 +21,13 @@ use quorate_host::runtime::{self, Runtime as _};
 use crate::Memory;
 use crate::level::Raising;
 
-/// How often is looked without being woken: while nodes are being changed, and else.
+/// Poll interval while a node change is in progress. A longer one applies otherwise.
 const TICK: Duration = Duration::from_millis(200);
 const IDLE: Duration = Duration::from_secs(1);
-/// How long one step may take. It may end later: the next pass sees what is in force then.
+/// Timeout of one step. The step may still complete later; the next pass sees the result.
 const STEP_DEADLINE: Duration = Duration::from_secs(5);
-/// How long the proposal of a command may take.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(3);
-/// Pause after a step that was not taken.
+/// Delay after a step that could not be taken.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// Runs until the future is dropped.
@@ -56,7 +55,7 @@ pub async fn run<R: Consensus, C: Clock>(raft: R, memory: Arc<Memory>, clock: Ar
     }
 }
 
-/// One pass; `false` where a step was not taken.
+/// Runs one pass. Returns `false` if a step could not be taken.
 async fn pass<R: Consensus>(
     raft: &R,
     memory: &Memory,
@@ -84,7 +83,7 @@ async fn pass<R: Consensus>(
         step => match raising.admits(raft, step, coming(&nodes), anchor).await {
             Err(why) => Err(why),
             Ok(()) => match raft.change_nodes(step, coming(&nodes), anchor, STEP_DEADLINE).await {
-                // The membership moved on: the next pass looks again.
+                // Another membership change is under way; the next pass rechecks.
                 Err(MembershipError::InProgress) => return false,
                 changed => changed.map_err(|e| e.to_string()),
             },
@@ -97,7 +96,7 @@ async fn pass<R: Consensus>(
     outcome.is_ok()
 }
 
-/// The node that comes in.
+/// Returns the node that is being added.
 fn coming(nodes: &Nodes) -> Peer {
     match &nodes.change {
         Some(NodeChange::Add { name, address, .. }) => {
@@ -107,7 +106,7 @@ fn coming(nodes: &Nodes) -> Peer {
     }
 }
 
-/// Hands the leadership to the voter that lacks least, of those that stay.
+/// Transfers leadership to the most up-to-date voter that stays in the group.
 async fn hand_over<R: Consensus>(raft: &R, group: &Group, nodes: &Nodes) -> Result<(), String> {
     let stays = |id: &u64| {
         let staying = group.configs.iter().all(|config| config.contains(id));

@@ -1,23 +1,25 @@
-//! How renewals share read barriers.
+//! Batches lease renewals so that they share Raft read barriers.
 //!
-//! A barrier asks all controllers, whether it serves one lease or a thousand. Renewals that come one after the
-//! other would each begin the next one as soon as the last is passed. So where they come so close, a few
-//! milliseconds of them go together. It delays the question alone: the lease counts from before it was sent.
+//! A read barrier contacts all controllers, whether it serves one lease or a thousand. Closely
+//! spaced renewals would each start a new barrier as soon as the last one completes, so those
+//! within a few milliseconds are grouped. This delays only the request: the lease counts from
+//! before the renewal was sent.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use quorate_types::BootTime;
 
-/// How far apart barriers for renewals begin.
+/// Minimum interval between the starts of read barriers for renewals.
 const APART: Duration = Duration::from_millis(10);
 
-/// When the newest of them begins, or has begun.
+/// Start time of the latest read barrier, which may be in the future.
 #[derive(Debug, Default)]
 pub(super) struct Pace(Mutex<BootTime>);
 
 impl Pace {
-    /// How long a renewal that has arrived `now` waits for the others. The first after a while does not.
+    /// Returns how long a renewal that arrived at `now` waits for its batch. The first after an
+    /// idle period does not wait.
     pub(super) fn wait(&self, now: BootTime) -> Duration {
         let mut begins = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if *begins <= now {
@@ -38,7 +40,7 @@ mod tests {
         let waits: Vec<u128> = [100, 101, 105, 110, 111, 119, 200, 500]
             .map(|at| pace.wait(ms(at)).as_millis())
             .to_vec();
-        // At 110 the second has begun, and who comes then is one of the third.
+        // The second barrier starts at 110, so a renewal that arrives then joins the third.
         assert_eq!(waits, [0, 9, 5, 10, 9, 1, 0, 0]);
     }
 }

@@ -1,4 +1,4 @@
-//! The answers of a controller to agents.
+//! The controller's RPC handlers for agents: registration, reports, polls and lease renewals.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,24 +30,25 @@ use crate::Memory;
 use crate::news::{self, News};
 use crate::pace::Pace;
 
-/// Most claims in one renewal.
+/// Maximum number of claims in one renewal.
 const CLAIMS_MAX: usize = 10_000;
-/// Longest wait of a poll.
+/// Maximum wait of a long poll.
 const POLL_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Upper bound for a read barrier. The caller's own timeout, which follows from its lease, normally
 /// cancels the request first.
 const BARRIER_DEADLINE: Duration = Duration::from_secs(10);
-/// How long a registration may take.
+/// Timeout of the Raft proposal for a registration.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(3);
 
-/// Names the proxies that the primary of a cluster and an epoch waits for, once it has waited for so long.
+/// Callback that names the proxies for which the primary of a cluster and epoch must still wait,
+/// given how long it has waited.
 pub type Awaited = Arc<dyn Fn((&ClusterName, Epoch), Duration) -> Vec<String> + Send + Sync>;
 
 /// Sends a request to the controller at an address.
 type Forwarder =
     Arc<dyn Fn(String, Method, Vec<u8>, Duration) -> Boxed<'static, Option<Vec<u8>>> + Send + Sync>;
 
-/// Answers agents. Clones are handles of one service.
+/// Handles RPCs from agents. Clones share one service.
 pub struct Service<R: Consensus, C> {
     raft: R,
     memory: Arc<Memory>,
@@ -79,7 +80,8 @@ impl<R: Consensus, C> Clone for Service<R, C> {
 }
 
 impl<R: Consensus, C: Clock> Service<R, C> {
-    /// A service over the same memory as the loop that plans. Call it inside a runtime.
+    /// Creates a service that shares `memory` with the planning loop. Must be called inside a
+    /// runtime.
     pub fn new(raft: R, memory: Arc<Memory>, clock: Arc<C>) -> Self {
         let news = Arc::new(News::new(raft.applied().get()));
         // Dropping the handle detaches the task, which ends with the service.
@@ -96,12 +98,14 @@ impl<R: Consensus, C: Clock> Service<R, C> {
         }
     }
 
-    /// Agents are told that this node is asked here, whatever the log knows: its own file is newer.
+    /// Sets the address that agents are given for this node. It overrides the replicated one,
+    /// because the node's configuration file is newer.
     pub fn asked_at(self, address: Option<String>) -> Self {
         Self { address, ..self }
     }
 
-    /// Primaries are told of proxies by `awaited`, which is asked again with each of the `news`.
+    /// Sets the callback that names the proxies a primary waits for. It is called again on each
+    /// notification from the channel.
     pub fn with_proxies(self, awaited: Awaited, news: watch::Receiver<()>) -> Self {
         Self { proxies: Some((awaited, news)), ..self }
     }
@@ -137,7 +141,7 @@ impl<R: Consensus, C: Clock> Service<R, C> {
             .await
     }
 
-    /// Answers one request. The answer is always a message; an error is inside it.
+    /// Handles one request. Application errors are encoded in the reply.
     pub async fn handle(&self, method: Method, body: &[u8]) -> Result<Vec<u8>, TransportError> {
         if let Some(reply) = self.forward(method, body).await {
             return Ok(reply);
@@ -172,18 +176,19 @@ impl<R: Consensus, C: Clock> Service<R, C> {
     }
 
     fn not_leader(&self) -> SessionError {
-        // A leader that has not committed an entry of its own yet names nobody: it is no other node's
-        // business.
+        // A leader that has not yet committed an entry of its own names no leader, because no other
+        // node can serve the request.
         not_leader(self.raft.known_leader())
     }
 
-    /// Whether this node leads, and can do so. One that is not fit may have been deposed for long:
-    /// an agent that goes on to ask it would be heard by nobody.
+    /// Checks whether this node is the leader and able to act. An unfit node may have been deposed
+    /// long ago, and an agent that kept calling it would never reach the real leader.
     fn leads(&self) -> bool {
         self.raft.role().get().established && self.raft.is_fit() && self.raft.superseded().is_none()
     }
 
-    /// Refuses whoever obeys a higher generation of the control plane, and ends by that.
+    /// Refuses a caller that follows a higher generation of the control plane. Such a call also
+    /// stops this controller, which is superseded.
     fn hear(&self, generation: Generation) -> Result<(), SessionError> {
         self.raft.hear(generation);
         match self.raft.superseded() {
@@ -213,15 +218,15 @@ impl<R: Consensus, C: Clock> Service<R, C> {
         if known.cluster(&request.cluster).is_none() {
             let spec = request.spec.clone();
             if known.level < spec.level() {
-                // A new control plane knows within seconds that all of its nodes do.
+                // A new control plane learns within seconds that all its nodes support them.
                 let why = "the cluster asks for features that not all nodes are known to have yet: \
                            install this version on all of them";
                 return Err(SessionError::Unavailable { why: why.to_owned() });
             }
             self.propose(&request.cluster, Change::CreateCluster { spec }).await?;
         }
-        // Data that waits for its adoption is no cluster's yet: nothing is bootstrapped beside it,
-        // since its member does not report that it has none.
+        // Data that awaits adoption does not belong to a cluster yet. Nothing is bootstrapped
+        // beside it, because its member does not report an empty data directory.
         let known = self.raft.applied().get().state.clone();
         let waits = request.adopt
             && known.cluster(&request.cluster).is_none_or(|c| c.phase == Phase::AwaitingMembers);
@@ -257,7 +262,7 @@ impl<R: Consensus, C: Clock> Service<R, C> {
         }
         self.known_member(&request.cluster, &request.member, &request.node)?;
         if request.generation < self.raft.generation() {
-            // What a member promised to an older generation is no promise to this one.
+            // A promise made to an older generation does not hold for this one.
             return Ok(ReportReply { wants_catalogue: false });
         }
         let now = self.clock.now();
@@ -287,7 +292,8 @@ impl<R: Consensus, C: Clock> Service<R, C> {
         }
     }
 
-    /// Answers as soon as no proxy is to be waited for. Nothing but the comfort of clients hangs on it.
+    /// Replies as soon as no proxy remains to be waited for. This only spares clients disruption;
+    /// safety does not depend on it.
     async fn drain(&self, request: DrainRequest) -> Result<DrainReply, SessionError> {
         let Some((awaited, mut news)) = self.proxies.clone() else {
             return Ok(DrainReply { proxies: Vec::new() });
@@ -313,7 +319,7 @@ impl<R: Consensus, C: Clock> Service<R, C> {
         }
     }
 
-    /// Only the node of a registered member may speak for it.
+    /// Checks that the request comes from the node to which the member is registered.
     fn known_member(
         &self,
         cluster: &ClusterName,
@@ -334,7 +340,7 @@ impl<R: Consensus, C: Clock> Service<R, C> {
 
     async fn poll(&self, request: PollRequest) -> Result<PollReply, SessionError> {
         self.hear(request.generation)?;
-        // What was known of an older generation says nothing of this one.
+        // An index from an older generation is meaningless in this one.
         let knows_this = request.generation == self.raft.generation();
         let known_index = if knows_this { request.known_index } else { 0 };
         let request = PollRequest { known_index, ..request };
@@ -343,21 +349,21 @@ impl<R: Consensus, C: Clock> Service<R, C> {
         let mut role = self.raft.role();
         let mut fitness = self.raft.fitness();
         if request.known_index == 0 {
-            // An agent that knows nothing could not tell an old state from a new one, and a leader
-            // that was deposed does not know it: a quorum has to confirm the first answer.
+            // An agent without any state cannot detect a stale one, and a deposed leader may not
+            // know that it was deposed. So a quorum must confirm the first reply.
             return match self.raft.read_barrier(BARRIER_DEADLINE).await {
                 Ok(latest) => Ok(self.answer(&request, &latest, latest.index)),
                 Err(error) => Err(barrier_error(error)),
             };
         }
         let mut news = self.news.of(&request.clusters);
-        // A new leader's state may be behind what the agent has seen, for a moment.
+        // A new leader's state may briefly lag behind what the agent has seen.
         loop {
             if !self.leads() {
                 return Err(self.not_leader());
             }
             let latest = self.raft.applied().get();
-            // What the answer holds is never newer than the index that it names.
+            // Update first, so that the reply's content is never newer than the index it reports.
             self.news.take(latest.clone());
             let changed = news.changed();
             let remaining = deadline.since(self.clock.now());
@@ -375,8 +381,9 @@ impl<R: Consensus, C: Clock> Service<R, C> {
         }
     }
 
-    /// What the agent asks for was changed last by the entry `changed`. Where it knows that, it is told the index that it
-    /// has: with another one an answer has everything.
+    /// Builds a poll reply. `changed` is the index of the last entry that changed what the agent
+    /// asks for. An agent that already has it gets its own index back; a reply with any other index
+    /// carries the full state.
     fn answer(&self, request: &PollRequest, applied: &Applied, changed: u64) -> PollReply {
         let mut clusters: BTreeMap<ClusterName, ClusterState> = BTreeMap::new();
         let mut presence = BTreeMap::new();
@@ -426,13 +433,14 @@ impl<R: Consensus, C: Clock> Service<R, C> {
         }
     }
 
-    /// One read barrier serves all claims of a call, and all calls that wait for one. It begins
-    /// after their arrival was noted, and every claim is judged by the state that it gives.
+    /// Renews leases. One read barrier serves all claims of a call and all calls waiting for one.
+    /// It starts after their arrival was recorded, and every claim is checked against the state
+    /// that it returns.
     async fn renew(&self, request: RenewRequest) -> Result<RenewReply, SessionError> {
         self.hear(request.generation)?;
         let own = self.raft.generation();
         if request.generation < own {
-            // It has to obey this generation, durably, before it may hold a lease of it.
+            // The agent must durably accept this generation before it may hold a lease in it.
             return Err(SessionError::Generation { own, got: request.generation });
         }
         if request.claims.len() > CLAIMS_MAX {
@@ -474,8 +482,8 @@ fn barrier_error(error: BarrierError) -> SessionError {
     }
 }
 
-/// Renewals on their way. A caller that hangs up ends its handler anywhere: what it left unsettled
-/// is refused then, since no answer can leave any more.
+/// Renewals in progress. A caller that disconnects can cancel its handler at any point; renewals
+/// still unresolved are then refused on drop, because no reply can be sent.
 struct Arrivals {
     memory: Arc<Memory>,
     term: u64,
@@ -492,7 +500,8 @@ impl Arrivals {
         Some(Self { memory, term, tickets })
     }
 
-    /// `false` where nothing may be acknowledged, since the leadership is over.
+    /// Resolves the renewals. Returns `false` if leadership has ended, so that none may be
+    /// acknowledged.
     fn settle(mut self, acknowledged: impl Fn(usize) -> bool) -> bool {
         let tickets = std::mem::take(&mut self.tickets);
         let verdicts: Vec<_> =
@@ -510,8 +519,8 @@ impl Drop for Arrivals {
     }
 }
 
-/// Whether the agreed state names this member, this life of its guard and this epoch, and the
-/// epoch is not closed.
+/// Acknowledges a claim if the replicated state names this member, this incarnation of its guard
+/// and this epoch, and the epoch is not closed.
 fn judge(applied: &Applied, claim: &Claim) -> Renewal {
     let refused = |why: String| Renewal::Refused { why };
     let Some(cluster) = applied.state.cluster(&claim.cluster) else {
@@ -542,8 +551,9 @@ fn without_history(cluster: &ClusterState) -> ClusterState {
     copy
 }
 
-/// What a node's configuration says otherwise. Once the specification was changed through the API,
-/// only what never changes matters: the file is that of the beginning.
+/// Returns the spec keys in which a node's configuration differs from the cluster's. Once the spec
+/// has been changed through the API, only immutable keys are compared, because the file holds just
+/// the initial spec.
 fn differences(cluster: &ClusterState, own: &ClusterSpec) -> Vec<String> {
     let agreed = &cluster.spec;
     let matters =

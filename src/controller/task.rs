@@ -1,4 +1,4 @@
-//! The loop that plans and proposes.
+//! The leader's planning loop, which runs the planner and proposes its changes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,38 +21,38 @@ use quorate_host::runtime::{self, Runtime as _};
 
 use crate::{Memory, decided};
 
-/// Most log entries that the next Raft leader may lack.
+/// Maximum number of Raft log entries that the next leader may lag behind.
 const LAG_ENTRIES_MAX: u64 = 10;
-/// How long moving Raft leadership may take.
+/// Timeout of a Raft leadership transfer.
 const TRANSFER_DEADLINE: Duration = Duration::from_millis(1000);
 
-/// How long a write may take until notes wait: a small part of a lease.
+/// Disk write latency above which informational entries are postponed; a small fraction of a lease.
 const NOTE_WRITE_MAX: Duration = Duration::from_millis(150);
 
-/// Looking at all clusters takes a twentieth of a core at most, and happens as often as this in any case. Each is looked
-/// at with every report of a member as well.
+/// A scan of all clusters may use a twentieth of a core, but the interval between scans is capped
+/// regardless. Each cluster is also examined on every report of a member.
 const SHARE: u32 = 20;
 const TICK_MAX: Duration = Duration::from_millis(500);
-/// Most clusters that are planned for while nobody else gets at the leader's memory.
+/// Maximum number of clusters planned while holding the lock on the leader's memory.
 const PLANNED_AT_ONCE: usize = 64;
-/// Most commands that are on their way at once.
+/// Maximum number of concurrent proposals.
 const PROPOSED_AT_ONCE: usize = 64;
 
-/// How the controller works.
+/// Settings of the planning loop.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// How often the planner looks without being woken.
+    /// Interval at which the planner runs without being woken.
     pub tick: Duration,
-    /// How long a proposal may take.
+    /// Timeout of a proposal.
     pub propose_deadline: Duration,
-    /// Name of this node: the Raft leader moves away from the node of a primary.
+    /// Name of this node, used to move Raft leadership away from a node that hosts a primary.
     pub node: String,
-    /// How long everything must be at rest before Raft leadership is moved.
+    /// How long all clusters must be stable before Raft leadership is moved.
     pub settle: Duration,
 }
 
 impl Options {
-    /// The usual times, for the node of this name.
+    /// Returns the default settings for the named node.
     pub fn new(node: String) -> Self {
         Self {
             tick: Duration::from_millis(100),
@@ -88,11 +88,11 @@ pub async fn run<R: Consensus, C: Clock>(
         }
         if now_role.established {
             if task.pass().await {
-                // Something was proposed: look at its effect at once.
+                // Something was proposed: plan again immediately on its result.
                 continue;
             }
         } else {
-            // Nothing is to be done but to wait for leadership.
+            // Wait for leadership.
             task.at_rest_since = None;
             if role.changed().await.is_err() {
                 return;
@@ -116,18 +116,18 @@ struct Task<R: Consensus, C> {
     memory: Arc<Memory>,
     clock: Arc<C>,
     at_rest_since: Option<BootTime>,
-    /// The state that was planned for last.
+    /// The state used in the previous pass.
     planned: Arc<ControlState>,
-    /// When all clusters are looked at again, whether or not there is news of them.
+    /// Time of the next scan of all clusters, changed or not.
     all_at: BootTime,
 }
 
-/// What is to be proposed, for which cluster, and why.
+/// A proposal: the cluster, the change and the reason.
 type Proposed = (ClusterName, Change, String);
 
 impl<R: Consensus, C: Clock> Task<R, C> {
-    /// One pass; `true` where something was proposed. It looks at the clusters of which there is news, and from
-    /// time to time at all.
+    /// Runs one pass over the clusters that have changed or reported, and periodically over all.
+    /// Returns `true` if a proposal made progress.
     async fn pass(&mut self) -> bool {
         let state = self.raft.applied().get().state.clone();
         let before = std::mem::replace(&mut self.planned, state.clone());
@@ -139,7 +139,8 @@ impl<R: Consensus, C: Clock> Task<R, C> {
         let Some(names) = self.names(&state, (!all).then_some(&*before)) else { return false };
         let Some(proposals) = self.plan(&state, &names) else { return false };
         if all {
-            // From its end on: however long it took, renewals get at the leader's memory before the next one.
+            // Count from the end of the scan, so that renewals get the lock before the next one,
+            // however long it took.
             let end = self.clock.now();
             self.all_at = end.plus((SHARE * end.since(now)).min(TICK_MAX).max(self.options.tick));
         }
@@ -150,8 +151,8 @@ impl<R: Consensus, C: Clock> Task<R, C> {
             self.at_rest_since = None;
         }
         let progress = self.propose_all(moves).await;
-        // An entry that the disks of the controllers do not take holds renewals up, and where they share one
-        // with PostgreSQL its trouble is just what there is to note.
+        // An entry that the controllers' disks cannot write delays renewals. If they share a disk
+        // with PostgreSQL, that disk's trouble is exactly what these entries would record.
         if !notes.is_empty() && self.raft.disk_answers(NOTE_WRITE_MAX).await {
             self.propose_all(notes).await;
         }
@@ -161,8 +162,8 @@ impl<R: Consensus, C: Clock> Task<R, C> {
         progress
     }
 
-    /// The clusters to look at: all of them, or those that were changed since the state was `before` or have
-    /// reported. `None` where this node does not lead.
+    /// Returns the clusters to plan: all if `before` is `None`, else those that changed since
+    /// `before` or have reported. Returns `None` if this node is not the leader.
     fn names(
         &self,
         state: &ControlState,
@@ -180,11 +181,11 @@ impl<R: Consensus, C: Clock> Task<R, C> {
         Some(heard.into_iter().collect())
     }
 
-    /// What is to be proposed for these clusters; `None` where this node does not lead.
+    /// Runs the planner for these clusters. Returns `None` if this node is not the leader.
     fn plan(&self, state: &ControlState, names: &[ClusterName]) -> Option<Vec<Proposed>> {
         let (now, wall) = (self.clock.now(), self.clock.wall());
         let mut proposals = Vec::new();
-        // Renewals and reports can get their turn in between.
+        // Release the lock between batches to let renewals and reports through.
         for some in names.chunks(PLANNED_AT_ONCE) {
             let mut memory = self.memory.lock();
             let leadership = memory.as_mut()?;
@@ -207,8 +208,8 @@ impl<R: Consensus, C: Clock> Task<R, C> {
         Some(proposals)
     }
 
-    /// Proposes for many clusters at once: none waits for another's disk writes. `true` where something was agreed
-    /// on.
+    /// Proposes concurrently, so that no cluster waits for another's disk writes. Returns `true` if
+    /// anything was committed.
     async fn propose_all(&self, mut proposals: Vec<Proposed>) -> bool {
         let mut progress = false;
         while !proposals.is_empty() {
@@ -252,8 +253,8 @@ impl<R: Consensus, C: Clock> Task<R, C> {
         }
     }
 
-    /// Moves Raft leadership away from the node of a primary once all is at rest, so that the loss
-    /// of one node does not cost an election and a lease one after the other.
+    /// Moves Raft leadership away from a node that hosts a primary once all clusters are stable.
+    /// Losing that node would otherwise cost an election followed by a lease expiry.
     async fn consider_moving(&mut self, state: &ControlState) {
         let now = self.clock.now();
         let primaries_at = |node: &str| {
@@ -295,7 +296,7 @@ impl<R: Consensus, C: Clock> Task<R, C> {
         }
     }
 
-    /// Whether no member is being made or rewound.
+    /// Checks that no member is being initialized or rewound.
     fn members_are_quiet(&self) -> bool {
         let memory = self.memory.lock();
         let Some(leadership) = &*memory else { return false };
@@ -310,7 +311,7 @@ impl<R: Consensus, C: Clock> Task<R, C> {
     }
 }
 
-/// Whether a finding says why something was proposed, and not only that something is amiss.
+/// Checks whether a finding explains a proposal, rather than only reporting a problem.
 fn decisive(finding: &Finding) -> bool {
     !matches!(
         finding,
@@ -321,7 +322,8 @@ fn decisive(finding: &Finding) -> bool {
     )
 }
 
-/// Whether something is only noted. That changes nothing: neither is the cluster moving, nor is there more to do.
+/// Checks whether a change only records information. Such a change neither makes the cluster
+/// unstable nor leads to further work.
 fn is_note(change: &Change) -> bool {
     matches!(change, Change::NoteHealth { .. } | Change::NotePosition { .. })
 }

@@ -1,9 +1,8 @@
-//! Who may do what, and who did: the keys of people and programs, whether calls between nodes have to
-//! be encrypted, which secret they share, who is invited to join them, and a log of every change that
-//! somebody asked for.
+//! Replicated access control state: API tokens, encryption between nodes, the shared secret,
+//! invitations for joining nodes, and the audit log.
 //!
-//! A node keeps the digest of a key, never the key. Roles are judged where a call comes in; what is
-//! agreed on here decides nothing about leases or leadership.
+//! Nodes store only the digest of a token. Roles are checked where a call is received. Nothing here
+//! affects leases or leadership.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,51 +12,52 @@ use serde::{Deserialize, Serialize};
 use crate::command::{Rejection, Reply};
 use crate::rule::Rule;
 
-/// Most keys: a control plane has people and programs, not the users of an application.
+/// Maximum number of API tokens. They are for operators and tools, not for an application's users.
 pub const KEYS_MAX: usize = 500;
-/// Most entries of the log that are kept; the oldest go first.
+/// Maximum number of audit log entries. The oldest are dropped first.
 pub const LOG_MAX: usize = 1000;
-/// Characters of a digest: SHA-256 in hexadecimal digits.
+/// Length of a SHA-256 digest in hexadecimal digits.
 const DIGEST_CHARS: usize = 64;
 
-/// What is agreed on about access.
+/// The replicated access control state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Access {
-    /// How nodes talk to each other.
+    /// Encryption policy between nodes.
     #[serde(default)]
     pub encryption: Encryption,
-    /// Whether the API answers only who shows who he is. Otherwise everybody who reaches it may do
-    /// everything, as in versions from before there were keys.
+    /// Whether the API requires authentication. Otherwise any client that reaches it may do
+    /// anything, as in versions without API tokens.
     #[serde(default)]
     pub closed: bool,
-    /// The keys by name.
+    /// API tokens by name.
     #[serde(default)]
     pub keys: BTreeMap<KeyName, Key>,
-    /// The secret that the nodes share, once it was changed.
+    /// The current shared secret, once it has been rotated.
     #[serde(default)]
     pub secret: Option<SecretInForce>,
-    /// Nodes that may get the secret, by name.
+    /// Invitations of nodes that may fetch the secret, by node name.
     #[serde(default)]
     pub invitations: BTreeMap<NodeName, Invitation>,
-    /// How often any of that was changed.
+    /// Number of changes to the fields above.
     #[serde(default)]
     pub revision: u64,
-    /// Changes that somebody asked for, oldest first; bounded by [`LOG_MAX`].
+    /// The audit log of requested changes, oldest first; bounded by [`LOG_MAX`].
     #[serde(default)]
     pub log: VecDeque<Entry>,
-    /// Number of the next entry.
+    /// ID of the next audit log entry.
     #[serde(default)]
     pub next_entry: u64,
 }
 
 impl Access {
-    /// Whether nothing was ever agreed on. Then nothing is written down: versions from before know no
-    /// field for it.
+    /// Checks whether the state was never changed. It is then not serialized, because older
+    /// versions have no field for it.
     pub fn is_default(&self) -> bool {
         *self == Self::default()
     }
 
-    /// The same without what happened, and without what only a leader needs.
+    /// Returns a copy without the audit log and without the invitations, which only the leader
+    /// needs.
     pub fn without_log(&self) -> Self {
         let Self { encryption, closed, revision, next_entry, .. } = *self;
         let (keys, secret) = (self.keys.clone(), self.secret.clone());
@@ -65,10 +65,11 @@ impl Access {
         Self { encryption, closed, keys, secret, invitations, revision, log, next_entry }
     }
 
-    /// Whether this node may have the secret: once, and again with the same claim.
+    /// Checks whether a node may fetch the secret. An invitation can be used once, and repeated
+    /// only with the same claim.
     ///
     /// # Errors
-    /// It is not invited with this token, or somebody else has used that.
+    /// The node has no valid invitation with this token, or it was used with another claim.
     pub fn admits(
         &self,
         node: &NodeName,
@@ -88,7 +89,7 @@ impl Access {
         }
     }
 
-    /// The key of this name and digest, where it may still be used.
+    /// Returns the API token with this name and digest, unless it has expired.
     pub fn key(&self, name: &KeyName, digest: &str, now: WallMillis) -> Result<&Key, KeyProblem> {
         let known = self.keys.get(name).filter(|key| same(&key.digest, digest));
         let key = known.ok_or(KeyProblem::Unknown)?;
@@ -99,52 +100,53 @@ impl Access {
     }
 }
 
-/// Compares in a time that depends on the lengths only.
+/// Compares in a time that depends only on the lengths.
 fn same(a: &str, b: &str) -> bool {
     let difference =
         a.bytes().zip(b.bytes()).fold(0, |all, (a, b)| std::hint::black_box(all | (a ^ b)));
     a.len() == b.len() && std::hint::black_box(difference) == 0
 }
 
-/// Why a key opens nothing.
+/// The reason why an API token is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyProblem {
-    /// There is none of this name and content: it was removed, or never was.
+    /// No token has this name and digest: it was removed or never existed.
     Unknown,
-    /// Its time is over.
+    /// The token has expired.
     Over {
-        /// Since when.
+        /// Expiry time.
         until: WallMillis,
     },
 }
 
-/// How nodes talk to each other. Two that can encrypt always do.
+/// Encryption policy between nodes. Two nodes that support TLS always use it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Encryption {
-    /// Plain connections are allowed until nobody needs them any more: then the leader ends that.
+    /// Unencrypted connections are allowed until no node needs them; the leader then requires
+    /// encryption.
     #[default]
     Automatic,
-    /// They are refused.
+    /// Unencrypted connections are refused.
     Required,
-    /// They are allowed by the operator's word.
+    /// Unencrypted connections are explicitly allowed by the operator.
     Optional,
 }
 
-/// What somebody may do. Each role may do what those before it may.
+/// A caller's role. Each role includes the permissions of those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
-    /// Look.
+    /// Read-only access.
     Viewer,
-    /// What loses no data, and runs no program of somebody else's choice: switchover, restart, pause.
+    /// Actions that lose no data and run no program of the caller's choice: switchover, restart,
+    /// pause.
     Operator,
-    /// Everything.
+    /// Full access.
     Admin,
 }
 
 impl Role {
-    /// Its name.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Viewer => "viewer",
@@ -160,74 +162,75 @@ impl std::fmt::Display for Role {
     }
 }
 
-/// A key of somebody.
+/// A stored API token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Key {
-    /// What it opens.
+    /// The role that the token grants.
     pub role: Role,
-    /// SHA-256 of the key, in hexadecimal digits.
+    /// SHA-256 of the token, in hexadecimal digits.
     pub digest: String,
-    /// Until when it holds; `None` for ever.
+    /// Expiry time; `None` if the token does not expire.
     #[serde(default)]
     pub until: Option<WallMillis>,
-    /// When it was made.
+    /// Creation time.
     pub made_at: WallMillis,
 }
 
-/// The secret that the nodes share, since it was changed. Nothing here tells what it is.
+/// Metadata of the shared secret after a rotation. It does not reveal the secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretInForce {
-    /// By which it is told from others.
+    /// ID that distinguishes this secret from others.
     pub id: u64,
-    /// What the private names of standbys are made of. It outlives every secret: the names of a running
+    /// The seed of the private standby names. It survives every rotation, so the names in a running
     /// cluster do not change.
     pub names: String,
-    /// The certificate by which whoever knows the nodes by the secret before knows them by this one, as
-    /// PEM.
+    /// Bridge certificate, as PEM, with which clients that trust the previous secret's CA can
+    /// verify nodes under this one.
     pub bridge: String,
 }
 
-/// A node that may get the secret, once.
+/// Permission for a node to fetch the shared secret once.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
-    /// SHA-256 of the token that it has to show, in hexadecimal digits.
+    /// SHA-256 of the join token that the node must present, in hexadecimal digits.
     pub digest: String,
-    /// Until when.
+    /// Expiry time.
     pub until: WallMillis,
-    /// Who has used it: a number of his choice, so that he may ask again after a lost answer.
+    /// Set once the invitation is used. It holds a value chosen by the node, so that the node can
+    /// retry after a lost response.
     #[serde(default)]
     pub used: Option<Used>,
 }
 
-/// The use of an invitation.
+/// A record of the use of an invitation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Used {
-    /// By whom.
+    /// The value chosen by the node that used the invitation.
     pub claim: String,
-    /// When.
+    /// Time of use.
     pub at: WallMillis,
 }
 
-/// Who asked, as the node knows that took the call.
+/// The identity of a caller, as seen by the node that received the call.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Caller {
-    /// The name of the key, or of the user of the machine; empty for somebody who showed nothing.
+    /// Name of the API token or of the OS user; empty for an unauthenticated caller.
     pub name: String,
-    /// By which way.
+    /// How the caller was authenticated.
     pub way: CallerWay,
-    /// From where: an IP address, or the name of a node.
+    /// Origin of the call: an IP address or a node name.
     pub from: String,
 }
 
-/// By which way somebody asked.
+/// How a caller was authenticated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CallerWay {
-    /// On a node, through its socket.
+    /// Locally, through a node's Unix socket.
     Socket,
-    /// With a key.
+    /// With an API token.
     Key,
-    /// Without showing who he is.
+    /// Not authenticated.
     Open,
 }
 
@@ -242,93 +245,77 @@ impl std::fmt::Display for Caller {
     }
 }
 
-/// A change that somebody asked for, and that was accepted.
+/// An audit log entry: a requested change that was accepted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// Its number, growing by one.
+    /// Sequential ID.
     pub id: u64,
-    /// When, by the proposer's wall clock.
+    /// Time by the proposer's wall clock.
     pub at: WallMillis,
-    /// Who.
     pub caller: Caller,
-    /// The cluster that it was about, if one.
+    /// The affected cluster, if any.
     #[serde(default)]
     pub cluster: Option<ClusterName>,
-    /// What.
+    /// Description of the change.
     pub what: String,
 }
 
-/// A command about access.
+/// A Raft command that changes the access control state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessCommand {
-    /// When it was proposed, by the proposer's wall clock.
+    /// Time of the proposal, by the proposer's wall clock.
     pub access_at: WallMillis,
-    /// What to do.
     pub access: AccessAct,
 }
 
-/// What a command about access does.
+/// A change to the access control state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AccessAct {
-    /// Adds a key.
+    /// Adds an API token.
     Add {
-        /// Its name, which nobody has.
+        /// Token name, which must be unused.
         name: KeyName,
-        /// What it opens.
+        /// The role that the token grants.
         role: Role,
-        /// SHA-256 of the key, in hexadecimal digits.
+        /// SHA-256 of the token, in hexadecimal digits.
         digest: String,
-        /// Until when it holds.
+        /// Expiry time.
         until: Option<WallMillis>,
     },
-    /// Removes a key: it opens nothing from then on.
-    Remove {
-        /// Its name.
-        name: KeyName,
-    },
-    /// Has the API answer only who shows who he is, or everybody.
-    Close {
-        /// Which of the two.
-        closed: bool,
-    },
-    /// Says how nodes talk to each other.
-    Encrypt {
-        /// How.
-        encryption: Encryption,
-    },
-    /// From now on the nodes share this secret, and no other opens anything.
+    /// Revokes an API token.
+    Remove { name: KeyName },
+    /// Sets whether the API requires authentication.
+    Close { closed: bool },
+    /// Sets the encryption policy between nodes.
+    Encrypt { encryption: Encryption },
+    /// Rotates the shared secret. No other secret is accepted afterwards.
     ChangeSecret {
-        /// Which. What its names are made of counts only the first time.
+        /// The new secret's metadata. Its standby name seed is used only in the first rotation.
         secret: SecretInForce,
     },
-    /// Invites a node, in the place of an earlier invitation.
+    /// Invites a node, replacing any earlier invitation for it.
     Invite {
-        /// Its name.
         node: NodeName,
-        /// SHA-256 of the token that it has to show, in hexadecimal digits.
+        /// SHA-256 of the join token that the node must present, in hexadecimal digits.
         digest: String,
-        /// Until when it may.
+        /// Expiry time.
         until: WallMillis,
     },
-    /// Takes an invitation back.
-    Uninvite {
-        /// Of which node.
-        node: NodeName,
-    },
-    /// Lets a node have the secret, which has shown its token.
+    /// Revokes an invitation.
+    Uninvite { node: NodeName },
+    /// Grants the secret to a node that has presented its join token.
     Admit {
-        /// Its name.
         node: NodeName,
-        /// SHA-256 of the token.
+        /// SHA-256 of the join token.
         digest: String,
-        /// A number of its choice.
+        /// A value chosen by the node, which identifies its retries.
         claim: String,
     },
 }
 
 impl AccessAct {
-    /// What it does, for a person.
+    /// Describes the change for the audit log.
     pub fn what(&self) -> String {
         match self {
             Self::Add { name, role, .. } => format!("added the key {name} ({role})"),
@@ -349,51 +336,37 @@ impl AccessAct {
     }
 }
 
-/// Why a command about access was refused.
+/// The reason why an access command was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum AccessRejection {
-    /// The name is taken.
     #[error("there is a key {name} already")]
-    NameTaken {
-        /// The name.
-        name: KeyName,
-    },
-    /// No such key.
+    NameTaken { name: KeyName },
     #[error("there is no key {name}")]
-    Unknown {
-        /// The name.
-        name: KeyName,
-    },
-    /// There are enough.
+    Unknown { name: KeyName },
     #[error("there are {KEYS_MAX} keys, and more are not allowed")]
     TooMany,
-    /// It is no digest.
     #[error("a digest of {DIGEST_CHARS} hexadecimal digits is wanted")]
     Digest,
-    /// The node is not invited, or shows another token.
+    /// The node has no valid invitation, or presented a different token.
     #[error(
         "node {node} is not invited with this join file: it was replaced, taken back, or is over"
     )]
-    NotInvited {
-        /// Which.
-        node: NodeName,
-    },
-    /// Somebody has used the invitation.
+    NotInvited { node: NodeName },
+    /// The invitation was already used with another claim.
     #[error(
         "the join file of node {node} was used before, {} s ago: whoever did that has the secret of the \
          control plane", .ago_ms / 1000
     )]
     Used {
-        /// Of which node.
         node: NodeName,
-        /// How long ago, in milliseconds.
+        /// Time since that use, in milliseconds.
         ago_ms: u64,
     },
 }
 
 impl AccessRejection {
-    /// The rule that it is.
+    /// Returns the violated rule.
     pub fn rule(&self) -> Rule {
         match self {
             Self::NameTaken { .. } => rule!("key.name-free"),
@@ -406,7 +379,7 @@ impl AccessRejection {
     }
 }
 
-/// Applies a command about access. Total and deterministic; a refusal changes nothing.
+/// Applies an access command. Total and deterministic; a rejection changes nothing.
 pub fn apply(access: &mut Access, command: &AccessCommand) -> Reply {
     match change(access, command) {
         Ok(true) => {
@@ -423,7 +396,7 @@ fn check_digest(digest: &str) -> Result<(), AccessRejection> {
     if is_one { Ok(()) } else { Err(AccessRejection::Digest) }
 }
 
-/// Whether anything has changed.
+/// Applies the command's change. Returns whether the state changed.
 fn change(access: &mut Access, command: &AccessCommand) -> Result<bool, AccessRejection> {
     let now = command.access_at;
     match &command.access {
@@ -456,7 +429,7 @@ fn change(access: &mut Access, command: &AccessCommand) -> Result<bool, AccessRe
         }
         AccessAct::Invite { node, digest, until } => {
             check_digest(digest)?;
-            // What is over is kept no longer than until the next one.
+            // Expired invitations are removed when the next one is created.
             access.invitations.retain(|_, known| known.until > now);
             if access.invitations.len() >= KEYS_MAX && !access.invitations.contains_key(node) {
                 return Err(AccessRejection::TooMany);
@@ -478,7 +451,7 @@ fn change(access: &mut Access, command: &AccessCommand) -> Result<bool, AccessRe
     Ok(true)
 }
 
-/// Notes who asked for a change, where it was accepted.
+/// Appends a requested change to the audit log if it was applied.
 pub fn note(
     access: &mut Access,
     at: WallMillis,
@@ -586,10 +559,11 @@ mod tests {
         assert_eq!(act(&mut access, invite("a", 5_000)), applied);
         assert_eq!(rule(act(&mut access, admit("b", "x"))), "node.invited");
         assert_eq!(act(&mut access, admit("a", "x")), applied);
-        // After a lost answer; whoever else has the file is told that it was used.
+        // A retry after a lost response succeeds; anyone else with the join file is told that it
+        // was used.
         assert_eq!(act(&mut access, admit("a", "x")), Reply::Nothing);
         assert_eq!(rule(act(&mut access, admit("a", "y"))), "node.invitation-unused");
-        // Another file takes the place of the first.
+        // A new join file replaces the first.
         assert_eq!(act(&mut access, invite("c", 5_000)), applied);
         assert_eq!(rule(act(&mut access, admit("a", "x"))), "node.invited");
         assert_eq!(act(&mut access, AccessAct::Uninvite { node: node.clone() }), applied);

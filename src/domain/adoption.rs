@@ -1,11 +1,11 @@
-//! An existing PostgreSQL that comes under management: what its agent says of the stopped data, and
-//! which of several data directories is the primary's.
+//! Adoption of an existing PostgreSQL installation: what an agent reports about the stopped data,
+//! and which of several data directories is the primary's.
 //!
-//! That is proven and not guessed. Every member of the bootstrap has to report what it holds. The one
-//! that was shut down cleanly as a primary, and of whose log every other one is a part as far as
-//! timelines and positions tell, is taken. Anything else is for the operator to say, by name. The
-//! cluster begins at the timeline of that data, which nobody leads: the first grant is of the next
-//! one, to a member that has all of it, like any other grant.
+//! The choice is proven, not guessed. Every bootstrap member must report its data. The chosen
+//! directory is the one that was shut down cleanly as a primary and whose WAL contains that of all
+//! others, as far as timelines and LSNs show. In any other case the operator must name the member.
+//! The cluster starts at that data's timeline, which has no primary. The first grant is for the
+//! next timeline and, like any grant, goes to a member that has all the WAL.
 
 use std::collections::BTreeMap;
 
@@ -15,59 +15,59 @@ use serde::{Deserialize, Serialize};
 use crate::lineage::Lineage;
 use crate::rule::Rule;
 
-/// Most parameters, and most lines of `pg_hba.conf`, that are taken into a specification.
+/// Maximum number of parameters, and of `pg_hba.conf` lines, imported into a cluster spec.
 pub const IMPORTED_MAX: usize = 500;
 
-/// As what a server ran last, by its control file.
+/// The role in which a server last ran, according to `pg_control`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Was {
-    /// As a primary, shut down cleanly.
+    /// A primary that was shut down cleanly.
     Primary,
-    /// As a standby, shut down cleanly.
+    /// A standby that was shut down cleanly.
     Standby,
-    /// It was not shut down cleanly, or runs: where its log ends is not known.
+    /// Not shut down cleanly, or still running, so the end of its WAL is unknown.
     Unclear,
 }
 
-/// Data that an agent may take over, once the operator says so.
+/// An existing data directory that an agent may adopt on the operator's request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Adoptable {
-    /// Its system identifier.
     pub system_id: SystemId,
-    /// Its timeline.
+    /// The data's timeline.
     pub epoch: Epoch,
-    /// Where its log ends, of a primary that was shut down cleanly; else how far it is at least.
+    /// End of WAL for a cleanly shut down primary; otherwise a lower bound.
     pub end: Lsn,
-    /// As what it ran.
+    /// The role in which the server last ran.
     pub was: Was,
-    /// Where each of its timelines begins.
+    /// Timeline history: the start LSN of each timeline.
     pub lineage: Lineage,
-    /// What stands against it, and what to do, for a person.
+    /// Human-readable obstacles to the adoption, with hints.
     pub problems: Vec<String>,
-    /// What the adoption turns off on its machine, so that nothing else starts a server on this data.
+    /// What the adoption disables on the machine, so that nothing else starts a server on this
+    /// data.
     #[serde(default)]
     pub steps: Vec<String>,
-    /// The settings of its configuration that are the operator's.
+    /// The user-settable parameters from the data's configuration.
     pub parameters: BTreeMap<String, String>,
-    /// Settings that are not taken over: they are managed, or unsafe here.
+    /// Parameters that are not imported, because they are managed or unsafe here.
     pub left_out: Vec<String>,
-    /// The lines of its `pg_hba.conf`.
+    /// Lines of `pg_hba.conf`.
     pub hba: Vec<String>,
-    /// The lines of its `pg_ident.conf`.
+    /// Lines of `pg_ident.conf`.
     #[serde(default)]
     pub ident: Vec<String>,
-    /// Whether it ran as a standby last, shut down cleanly or not.
+    /// Whether the server last ran as a standby, shut down cleanly or not.
     #[serde(default)]
     pub standby: bool,
-    /// The highest timeline that its directory knows of.
+    /// The highest timeline known to the data directory.
     #[serde(default)]
     pub seen: Epoch,
-    /// The highest epoch that the member has promised, held or ended in an earlier life of the
+    /// The highest epoch that the member promised, held or ended in an earlier incarnation of the
     /// cluster.
     #[serde(default)]
     pub known: Epoch,
-    /// The life of a cluster that the member was of last; 0 for none that was adopted.
+    /// The cluster incarnation to which the member last belonged; 0 if that was not an adopted one.
     #[serde(default)]
     pub life: u64,
     /// The cluster configuration that was restored with the data, as JSON: see [`crate::specification::StoredSpec`].
@@ -76,7 +76,8 @@ pub struct Adoptable {
 }
 
 impl Adoptable {
-    /// Why it is not taken over as the data with this system identifier and timeline, if so.
+    /// Returns the reason, if any, why this data cannot be adopted under the given system
+    /// identifier and timeline.
     pub fn refusal(&self, system_id: SystemId, epoch: Epoch) -> Option<String> {
         if self.system_id != system_id || self.epoch != epoch {
             return Some(format!(
@@ -89,68 +90,66 @@ impl Adoptable {
     }
 }
 
-/// The command that begins an adoption.
+/// The command that starts an adoption.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Adoption {
-    /// Who has the primary's data.
+    /// The member that has the primary's data.
     pub member: MemberName,
-    /// Its system identifier.
     pub system_id: SystemId,
-    /// Its timeline.
+    /// The data's timeline.
     pub epoch: Epoch,
-    /// Where each of its timelines begins.
+    /// Timeline history: the start LSN of each timeline.
     pub lineage: Lineage,
-    /// Settings that go into the specification, where that has none of that name.
+    /// Parameters to add to the cluster spec, unless it already sets them.
     pub parameters: BTreeMap<String, String>,
-    /// Where its log ends, or how far it is at least.
+    /// End of WAL, or a lower bound.
     pub end: Lsn,
-    /// The highest epoch or timeline that anybody knows of, and this data's at least: the first
-    /// grant is above it.
+    /// The highest epoch or timeline known to any member, and at least this data's. The first grant
+    /// is above it.
     pub base: Epoch,
-    /// The highest life of a cluster that a member was of: this one is above it.
+    /// The highest cluster incarnation to which any member belonged. The new one is above it.
     #[serde(default)]
     pub life: u64,
-    /// Lines that go into the specification's `hba`, after its own.
+    /// Lines to append to the spec's `hba`.
     pub hba: Vec<String>,
-    /// Lines that go into the specification's `ident`, after its own.
+    /// Lines to append to the spec's `ident`.
     #[serde(default)]
     pub ident: Vec<String>,
     /// Whether the operator named the member.
     pub named: bool,
-    /// Who asks.
+    /// The requester.
     pub by: String,
 }
 
-/// Data that was adopted, as the cluster remembers it: members that were not there begin anew by it.
+/// The cluster's record of the adopted data. Members that were absent use it to start over.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Adopted {
-    /// The number of this life of the cluster: greater than that of any before.
+    /// Number of this cluster incarnation, greater than any earlier one.
     pub life: u64,
-    /// Whose data it was.
+    /// The member whose data was adopted.
     pub member: MemberName,
-    /// Its system identifier.
     pub system_id: SystemId,
-    /// Its timeline.
+    /// The data's timeline.
     pub epoch: Epoch,
-    /// Where each of its timelines begins.
+    /// Timeline history: the start LSN of each timeline.
     pub lineage: Lineage,
-    /// Where its log ended, or how far it was at least.
+    /// End of WAL at the adoption, or a lower bound.
     pub end: Lsn,
-    /// The epoch that nobody leads, before the first that is granted.
+    /// The epoch before the first granted one. It has no primary.
     pub base: Epoch,
 }
 
 impl Adopted {
-    /// Up to where a standby of `epoch` may have this data's log; `None` where that is not one of
-    /// its timelines.
+    /// Returns the LSN up to which a standby on timeline `epoch` can share this data's WAL; `None`
+    /// if that timeline is not in its history.
     pub fn shared_until(&self, epoch: Epoch) -> Option<Lsn> {
         let at = self.lineage.0.iter().position(|e| e.epoch == epoch)?;
         let next = self.lineage.0.get(at + 1).map_or(self.end, |next| next.start);
         Some(next.min(self.end))
     }
 
-    /// Whether a standby's data is a part of this one, as far as its control file and the names in
-    /// its `pg_wal` tell. Only such data follows; any other is copied anew.
+    /// Checks whether a standby's data is a prefix of this data, judging by its control file and
+    /// the file names in its `pg_wal`. Only such a standby can follow; any other is reinitialized.
     pub fn contains(&self, own: &Adoptable) -> bool {
         own.was == Was::Standby
             && own.problems.is_empty()
@@ -161,85 +160,60 @@ impl Adopted {
     }
 }
 
-/// Why nothing is adopted.
+/// The reason why an adoption is refused.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum AdoptionRefusal {
-    /// A member has not said what it holds.
+    /// A member has not reported its data.
     #[error(
         "{member} has not said what it holds: every member of bootstrap_members, and the one whose \
          data is taken, has to run, with adopt = true where it has data"
     )]
-    Silent {
-        /// Who.
-        member: MemberName,
-    },
-    /// Something stands against a member's data.
+    Silent { member: MemberName },
+    /// A member's data has a problem that prevents the adoption.
     #[error("{member}: {problem}")]
     Problem {
-        /// Whose.
         member: MemberName,
-        /// What, and what to do.
+        /// The problem, with a hint.
         problem: String,
     },
-    /// Nobody has data.
     #[error("no member holds data that can be adopted: set adopt = true in its [[member]]")]
     NoData,
-    /// The data is of several clusters.
+    /// The members have different system identifiers.
     #[error("{one} and {other} hold data of different clusters: move one of them away")]
-    SystemIds {
-        /// One of them.
-        one: MemberName,
-        /// Another.
-        other: MemberName,
-    },
-    /// Not exactly one was a primary.
+    SystemIds { one: MemberName, other: MemberName },
+    /// No member, or more than one, was a primary.
     #[error(
         "{}: name the one whose data is the newest with --primary NAME; the others are rewound or \
          copied from it",
         primaries_text(primaries)
     )]
-    Primaries {
-        /// Those that were.
-        primaries: Vec<MemberName>,
-    },
-    /// It may not have everything.
+    Primaries { primaries: Vec<MemberName> },
+    /// The former primary may lack WAL that another member has.
     #[error(
         "{other} holds more than {member}, or something else: {why}. Look at both, and name the one \
          to keep with --primary NAME"
     )]
     NotTheNewest {
-        /// Who was the primary.
+        /// The former primary.
         member: MemberName,
-        /// Who has more.
+        /// The member that may have more WAL.
         other: MemberName,
-        /// In what.
         why: String,
     },
-    /// The named one is a standby.
+    /// The named member was a standby.
     #[error(
         "{member} was a standby: its timeline is its primary's, and two servers that write one \
          timeline cannot be told apart. Name the primary; or where that is lost, start this server \
          by hand, promote it with `pg_ctl promote`, stop it, and try again"
     )]
-    Standby {
-        /// Who.
-        member: MemberName,
-    },
-    /// The named one cannot lead.
+    Standby { member: MemberName },
+    /// The named member cannot become primary.
     #[error("{member} holds no data that can be adopted, or may not lead")]
-    Unfit {
-        /// Who.
-        member: MemberName,
-    },
-    /// What is reported makes no sense.
+    Unfit { member: MemberName },
+    /// The reported data is inconsistent.
     #[error("what {member} holds cannot be adopted: {why}")]
-    Bad {
-        /// Who.
-        member: MemberName,
-        /// Why.
-        why: String,
-    },
+    Bad { member: MemberName, why: String },
 }
 
 fn primaries_text(primaries: &[MemberName]) -> String {
@@ -251,7 +225,7 @@ fn primaries_text(primaries: &[MemberName]) -> String {
 }
 
 impl AdoptionRefusal {
-    /// The rule that it is.
+    /// Returns the violated rule.
     pub fn rule(&self) -> Rule {
         match self {
             Self::Silent { .. } => rule!("adopt.all-members"),
@@ -267,8 +241,8 @@ impl AdoptionRefusal {
     }
 }
 
-/// Which of these data directories is the primary's. `named` is the operator's word, which overrides
-/// what is doubtful and nothing else.
+/// Chooses the primary's data directory. `named` is the operator's choice, which resolves doubtful
+/// cases but overrides no other refusal.
 pub fn choose<'a>(
     found: &'a BTreeMap<MemberName, Adoptable>,
     named: Option<&MemberName>,

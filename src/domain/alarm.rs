@@ -1,21 +1,21 @@
-//! What an agent finds wrong with its member, and what it did about it, for operators.
+//! Alarms and notices: problems that an agent finds with its member, and what it did about them.
 //!
-//! An *alarm* holds for a time: it is raised, shown in the status, and cleared. A *notice* is a
-//! thing that happened once. The leader takes both into the replicated history.
+//! An *alarm* is a lasting condition: it is raised, shown in the status, and cleared. A *notice* is
+//! a one-time event. The leader records both in the replicated history.
 
 use serde::{Deserialize, Serialize};
 
 use crate::level::Level;
 
-/// Most alarms of one member that are taken.
+/// Maximum number of alarms accepted per member.
 pub const ALARMS_MAX: usize = 32;
-/// Most notices that one report carries: the newest.
+/// Maximum number of notices in one report. The newest are kept.
 pub const NOTICES_MAX: usize = 32;
 
-/// Longest text of a person, an agent or an error that is kept, in bytes.
+/// Maximum stored length, in bytes, of a text from an operator, an agent or an error.
 pub const TEXT_BYTES_MAX: usize = 500;
 
-/// A text, cut to what is kept of it.
+/// Truncates a text to the stored length, at a character boundary.
 pub fn bounded(text: &str) -> String {
     let mut end = text.len().min(TEXT_BYTES_MAX);
     while !text.is_char_boundary(end) {
@@ -24,75 +24,75 @@ pub fn bounded(text: &str) -> String {
     text[..end].to_owned()
 }
 
-/// What kind of trouble.
+/// The kind of an alarm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AlarmCode {
     /// A file system is filling up.
     SpaceLow,
-    /// A file system is as good as full: the member is not promoted.
+    /// A file system is nearly full; the member is not promoted.
     SpaceCritical,
-    /// A connection that is open is not answered.
+    /// PostgreSQL does not respond on an existing connection.
     HeldConnection,
-    /// No new connection is answered.
+    /// PostgreSQL does not respond to new connections.
     NewConnection,
-    /// Nothing is flushed to disk.
+    /// Writes are not being flushed to disk.
     LocalWrite,
-    /// The checkpointer does not move.
+    /// The checkpointer makes no progress.
     Checkpointer,
-    /// All connections but the superuser's are taken.
+    /// All connection slots except the superuser's are in use.
     ConnectionsExhausted,
     /// Roles or databases acknowledge commits without a standby.
     WeakenedCommits,
     /// Logical slots that a failover would lose.
     LogicalSlots,
-    /// Somebody who is no member calls itself one to the primary.
+    /// A client that is not a member connects to the primary under a member's name.
     Impostor,
-    /// Settings that are ours were changed by hand.
+    /// Managed parameters were changed manually.
     SettingsChanged,
-    /// Settings wait for a restart of PostgreSQL.
+    /// Parameter changes are pending a restart of PostgreSQL.
     PendingRestart,
     /// The cluster's parameters are refused by PostgreSQL.
     ParametersRefused,
-    /// PostgreSQL runs, and would not start again.
+    /// PostgreSQL is running but would fail to restart.
     NextStart,
-    /// A role, a database or an extension that has to exist is missing, and could not be made.
+    /// A required role, database or extension is missing and could not be created.
     ObjectsMissing,
-    /// What the member needs to follow is gone: it has to be copied.
+    /// WAL that the member needs is no longer available, so it must be reinitialized.
     WalMissing,
-    /// There is no room for the copy that the member needs.
+    /// There is not enough disk space to reinitialize the member.
     NoRoomForCopy,
-    /// A PostgreSQL that we did not start runs on the data directory.
+    /// A PostgreSQL that the agent did not start is running on the data directory.
     ForeignServer,
-    /// Something of the machine would start a PostgreSQL on the data directory beside us.
+    /// Something else on the machine is set up to start PostgreSQL on the data directory.
     StartsByItself,
-    /// Too few standbys confirm: commits wait.
+    /// Too few synchronous standbys acknowledge, so commits wait.
     CommitsWait,
-    /// The member it should replicate from cannot serve it: it follows the primary.
+    /// The configured upstream cannot serve the member, so it streams from the primary.
     UpstreamLost,
-    /// The controller of the member's node takes no part.
+    /// The controller on the member's node is not participating in Raft.
     ControllerDown,
-    /// The node's port could not be had: others cannot reach its agent.
+    /// The node's port could not be bound, so other nodes cannot reach its agent.
     PortTaken,
-    /// A slot keeps much WAL on the disk, or has lost what it kept.
+    /// A replication slot retains a lot of WAL, or has lost the WAL that it retained.
     SlotHoldsWal,
     /// WAL is not archived.
     ArchiveFailing,
-    /// The operator's program that was to run after the bootstrap failed.
+    /// The `after_bootstrap` hook failed.
     BootstrapHook,
-    /// No controller answers: the primary goes on by the promises of all other members.
+    /// No controller responds; the primary continues on the promises of all other members.
     Failsafe,
-    /// PostgreSQL starts, and does nothing for it.
+    /// PostgreSQL is starting but makes no progress.
     StartStuck,
-    /// The secret of the node, or a certificate of it, cannot be used, or ends.
+    /// The node's secret or one of its certificates is unusable or expiring.
     Credentials,
-    /// The machine of the primary does not have the address that moves with it.
+    /// The primary's host does not have the virtual IP.
     AddressMissing,
     /// The PostgreSQL executable or a library was replaced on disk under the running server.
     BinariesReplaced,
     /// A failover readiness check fails. The subject names the check.
     ReadinessCheck,
-    /// Backups, or the log that belongs to them, do not get to where they should.
+    /// Base backups or their WAL do not reach the repositories.
     Backup,
     /// A database approaches transaction ID or multixact wraparound.
     Wraparound,
@@ -101,7 +101,7 @@ pub enum AlarmCode {
 }
 
 impl AlarmCode {
-    /// The name, for programs.
+    /// Returns the machine-readable name.
     pub fn name(self) -> &'static str {
         match self {
             AlarmCode::SpaceLow => "space-low",
@@ -143,8 +143,8 @@ impl AlarmCode {
     }
 }
 
-/// Kinds that came with [`Level::SECOND`], each with the older kind that it is told as before: a
-/// controller or an agent of an older version cannot read a report with a kind that it does not know.
+/// Alarm codes that came with [`Level::SECOND`], each with the older code that reports it below
+/// that level. An older controller or agent cannot read a report with an unknown code.
 const ALARMS_OF_SECOND: &[(AlarmCode, AlarmCode)] = &[
     (AlarmCode::StartStuck, AlarmCode::NewConnection),
     (AlarmCode::Credentials, AlarmCode::SettingsChanged),
@@ -158,7 +158,8 @@ const ALARMS_OF_THIRD: &[(AlarmCode, AlarmCode)] = &[
     (AlarmCode::Wraparound, AlarmCode::SettingsChanged),
     (AlarmCode::CopyFailing, AlarmCode::SettingsChanged),
 ];
-/// The same of notices.
+/// Notice codes of the second feature level, each with the older code that reports it below that
+/// level.
 const NOTICES_OF_SECOND: &[(NoticeCode, NoticeCode)] = &[];
 
 fn older<T: Copy + PartialEq>(code: T, level: Level, newer: &[(T, T)]) -> Option<T> {
@@ -166,30 +167,30 @@ fn older<T: Copy + PartialEq>(code: T, level: Level, newer: &[(T, T)]) -> Option
     known.map(|(_, old)| *old)
 }
 
-/// Something that is wrong with a member, for as long as it is.
+/// A lasting problem with a member.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Alarm {
-    /// What kind.
     pub code: AlarmCode,
-    /// What it is about, such as a path, a role, a slot; with the code it tells alarms apart.
+    /// The affected object, such as a path, role or slot. Together with the code it identifies the
+    /// alarm.
     #[serde(default)]
     pub subject: String,
-    /// What is wrong and what to do, for a person.
+    /// Human-readable description and hint.
     pub text: String,
 }
 
 impl Alarm {
-    /// An alarm about the member as a whole.
+    /// Creates an alarm about the member as a whole.
     pub fn new(code: AlarmCode, text: impl Into<String>) -> Self {
         Self { code, subject: String::new(), text: text.into() }
     }
 
-    /// An alarm about a part of it.
+    /// Creates an alarm about one object of the member.
     pub fn about(code: AlarmCode, subject: impl Into<String>, text: impl Into<String>) -> Self {
         Self { code, subject: subject.into(), text: text.into() }
     }
 
-    /// The same as whoever knows this level can read it.
+    /// Converts the alarm to a form that nodes at this feature level can read.
     pub fn as_of(&self, level: Level) -> Self {
         let third =
             ALARMS_OF_THIRD.iter().find(|(new, _)| *new == self.code && level < Level::THIRD);
@@ -198,23 +199,23 @@ impl Alarm {
         if code == self.code {
             return self.clone();
         }
-        // Told apart from alarms that are of that kind.
+        // Prefix the subject, to keep it distinct from real alarms with the older code.
         let subject = [self.code.name(), &self.subject].join(" ").trim_end().to_owned();
         Self { code, subject, text: self.text.clone() }
     }
 
-    /// The same with texts as they are kept.
+    /// Returns a copy with its texts truncated to the stored length.
     pub fn bounded(&self) -> Self {
         Self { code: self.code, subject: bounded(&self.subject), text: bounded(&self.text) }
     }
 
-    /// What tells it from others.
+    /// Returns the code and subject, which identify the alarm.
     pub fn key(&self) -> (AlarmCode, &str) {
         (self.code, &self.subject)
     }
 }
 
-/// What happened.
+/// The kind of a notice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NoticeCode {
@@ -222,46 +223,46 @@ pub enum NoticeCode {
     Rewound,
     /// The data directory was copied.
     Copied,
-    /// A copy or a rewind counts again.
+    /// A copied or rewound data directory counts in quorums again.
     CopyProven,
-    /// A slot of a member that is away was dropped.
+    /// The replication slot of an unreachable member was dropped.
     SlotDropped,
-    /// A slot was made again, or made anew since its WAL was lost.
+    /// A replication slot was recreated, because it was missing or had lost its WAL.
     SlotMade,
-    /// A slot of a member that is away no longer holds back the removal of dead rows.
+    /// The slot of an unreachable member no longer holds back the removal of dead rows.
     SlotReleased,
-    /// A setting that was changed by hand was put right.
+    /// A manually changed parameter was restored.
     SettingsRepaired,
-    /// A connection of somebody who called itself a member was ended.
+    /// A connection that falsely used a member's name was terminated.
     ImpostorEnded,
-    /// The member was promoted by somebody else.
+    /// The member was promoted outside Quorate.
     PromotedByHand,
-    /// PostgreSQL was given up as hung.
+    /// PostgreSQL was declared hung.
     GivenUp,
-    /// PostgreSQL ended by itself, or by hand.
+    /// PostgreSQL exited on its own or was stopped manually.
     Ended,
-    /// A data directory that was kept aside was removed.
+    /// A replaced data directory that had been kept was removed.
     AsideRemoved,
-    /// PostgreSQL was stopped to start again, as the operator asked.
+    /// PostgreSQL was stopped for a restart that the operator requested.
     Restarted,
-    /// A new generation of the control plane is obeyed.
+    /// The agent accepted a new generation of the control plane.
     GenerationObeyed,
     /// A sealed standby fetched WAL from another during a failover. Used only from [`Level::THIRD`] on.
     CaughtUp,
-    /// A program of the operator ran.
+    /// A hook ran.
     HookRan,
-    /// A program of the operator failed, or took too long.
+    /// A hook failed or timed out.
     HookFailed,
-    /// No controller answered, and the primary went on by the promises of all other members.
+    /// No controller responded, and the primary continued on the promises of all other members.
     FailsafeBegan,
-    /// A controller has acknowledged the lease of such a primary again.
+    /// A controller acknowledged the lease of a primary in failsafe mode again.
     FailsafeEnded,
-    /// What of the distribution would start a server on the data directory was turned off.
+    /// The distribution's automatic start of a server on the data directory was disabled.
     StartTurnedOff,
 }
 
 impl NoticeCode {
-    /// The name, for programs.
+    /// Returns the machine-readable name.
     pub fn name(self) -> &'static str {
         match self {
             NoticeCode::Rewound => "rewound",
@@ -288,19 +289,18 @@ impl NoticeCode {
     }
 }
 
-/// Something that happened to a member once.
+/// A one-time event on a member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notice {
-    /// Number within the run of the agent, growing by one from 1.
+    /// Sequence number within one run of the agent, starting at 1.
     pub number: u64,
-    /// What.
     pub code: NoticeCode,
-    /// What, for a person.
+    /// Human-readable description.
     pub text: String,
 }
 
 impl Notice {
-    /// The same as whoever knows this level can read it.
+    /// Converts the notice to a form that nodes at this feature level can read.
     pub fn as_of(&self, level: Level) -> Self {
         let code = older(self.code, level, NOTICES_OF_SECOND).unwrap_or(self.code);
         Self { code, ..self.clone() }
@@ -318,7 +318,7 @@ mod tests {
         assert_eq!(at(Level::FIRST), Some(AlarmCode::ControllerDown));
         assert_eq!(at(Level::SECOND), None);
         assert_eq!(older(AlarmCode::SpaceLow, Level::FIRST, &newer), None);
-        // One step back is enough: what stands for a newer kind is not newer itself.
+        // One fallback step is enough: a fallback code is never new itself.
         for (_, old) in ALARMS_OF_SECOND {
             assert_eq!(older(*old, Level::FIRST, ALARMS_OF_SECOND), None, "{old:?}");
         }

@@ -1,8 +1,8 @@
-//! The one place where replicated state changes.
+//! Applies Raft commands to the replicated state. This is the only place where that state changes.
 //!
-//! Total: any command on any state gives a reply and never panics. Deterministic: no clock, no
-//! randomness, no unordered map. A rejected command changes nothing. Every guard is checked here
-//! again, whatever the proposer believed.
+//! `apply` is total: any command on any state returns a reply and never panics. It is
+//! deterministic: no clock, no randomness, no unordered map. A rejected command changes nothing.
+//! Every precondition is checked again here, regardless of what the proposer checked.
 
 mod adopt;
 mod clusters;
@@ -32,19 +32,18 @@ use crate::sync::{SyncConfig, Uncovered};
 
 pub use spec::check as check_spec;
 
-/// Most synchronous configurations that may be in force at once.
+/// Maximum number of synchronous configurations in force at once.
 pub const SYNCS_MAX: usize = 32;
-/// Most crash times that are remembered.
+/// Maximum number of crash timestamps kept.
 const CRASHES_MAX: usize = 100;
-/// Most members of a cluster.
+/// Maximum number of members in a cluster.
 pub const MEMBERS_MAX: usize = 64;
 
-/// Where a command stands in the Raft log.
+/// Position of a command in the Raft log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Position {
-    /// The term of the leadership that proposed it.
+    /// Term of the Raft leader that proposed the command.
     pub term: u64,
-    /// Its index.
     pub index: u64,
 }
 
@@ -71,7 +70,7 @@ pub(super) use verify::{abandon_operation, unproven};
 
 const APPLIED: Reply = Reply::Applied { operation: None };
 
-// Every arm checks all of its guards before it changes anything.
+// Every arm checks all of its preconditions before it changes anything.
 fn change(
     state: &mut ClusterState,
     position: Position,
@@ -156,7 +155,7 @@ fn change(
     }
 }
 
-// ---- guards ----
+// ---- preconditions ----
 
 fn expect_epoch(state: &ClusterState, expected: Epoch) -> Result<(), Rejection> {
     if state.epoch == expected {
@@ -279,9 +278,10 @@ fn stage_name(stage: &Stage) -> String {
     .to_owned()
 }
 
-// ---- histories ----
+// ---- event history ----
 
-/// Records an event; as a step of the leading operation, where one is under way and it can be one.
+/// Records an event. If a cluster-wide operation is running and the event can be one of its steps,
+/// links the event to it.
 pub(super) fn record(state: &mut ClusterState, at: WallMillis, kind: EventKind) {
     let operation = state.operation.clone();
     record_within(state, at, kind, operation.as_ref());
@@ -298,7 +298,7 @@ fn record_within(
     let event = Event::new(id, at, state.epoch, kind).within(operation);
     state.history.push_back(event);
     while state.history.len() > HISTORY_MAX {
-        // Decisions are kept for longer than what members say of themselves.
+        // Evict member-reported events first, so that decisions are kept longer.
         let said = |e: &Event| e.kind.is_said();
         let many = state.history.iter().filter(|e| said(e)).count() > HISTORY_MAX / 2;
         let oldest = state.history.iter().position(said).filter(|_| many).unwrap_or(0);
@@ -373,7 +373,8 @@ fn register(state: &mut ClusterState, at: WallMillis, change: &Change) -> Result
         if !others {
             return Err(Rejection::LastTagged { member: member.clone() });
         }
-        // It may be the one that has what was acknowledged.
+        // During a change of primary, this member may be the one that holds the acknowledged
+        // commits.
         let active = |t: &Tenure| matches!(t.stage, Stage::Active { .. });
         let settled = state.operation.is_none() && state.open_tenure().is_some_and(active);
         if state.tenure.is_some() && !settled {
@@ -449,7 +450,7 @@ fn finish_bootstrap(
     if epoch.0 == 0 || epoch.0 >= u64::from(u32::MAX) {
         return Err(Rejection::BadSpec { why: format!("no data begins at timeline {epoch}") });
     }
-    // Above everything that anybody knows of from an earlier life.
+    // Start no lower than any epoch that a member knows from a previous incarnation of the cluster.
     let base = match (&state.adopted, adopted) {
         (Some(found), true) => found.base.max(*epoch),
         _ => *epoch,
@@ -458,8 +459,8 @@ fn finish_bootstrap(
     state.system_id = Some(*system_id);
     state.epoch = base;
     state.lineage = lineage;
-    // Nobody led this epoch. Only the member that has the data covers it, so only that member can
-    // be granted the next.
+    // This epoch never had a primary. Only the member with the data covers its configuration, so
+    // only that member can be granted the next epoch.
     let root = SyncConfig::asynchronous(base, state.next_sync);
     push_sync(state, root);
     state.tenure = Some(Tenure {
@@ -545,7 +546,8 @@ fn apply_grant(
         });
     }
     let (proof, by) = match (&state.operation, grant.accept_data_loss, grant.within_lag_of) {
-        // Whatever allows a loss says nothing of who still acknowledges.
+        // Accepting data loss does not prove that the old primary can no longer acknowledge
+        // commits.
         _ if grant.basis == Basis::Sealed => (Proof::Silence, String::new()),
         (_, None, None) => (Proof::Quorum, String::new()),
         (_, None, Some(end)) => (Proof::WithinLagOf(end), "max_lag_bytes".to_owned()),
@@ -575,7 +577,7 @@ fn apply_grant(
     let waived = grant.uncounted.contains(&chosen.member);
     let counts = |s: &&Sealed| !grant.uncounted.contains(&s.member);
     let proven: Vec<Sealed> = grant.evidence.iter().filter(counts).cloned().collect();
-    // A proof that was not needed gives nothing up.
+    // A waiver that turns out to be unnecessary does not count as data loss.
     let uncovered = candidate::uncovered(state, &proven);
     let more = |s: &Sealed| (s.wal_epoch, s.lsn) > (wal_epoch, lsn);
     let there: BTreeSet<&MemberName> = grant.evidence.iter().map(|s| &s.member).collect();
@@ -620,11 +622,13 @@ fn apply_grant(
     Ok(APPLIED)
 }
 
-/// Gives up what is not covered. What is stays in force, and has to be covered by the next takeover
-/// too, should the chosen member be lost before it is active.
+/// Drops the synchronous configurations that the evidence does not cover. Covered ones stay in
+/// force: if the chosen member is lost before it becomes active, the next failover must cover them
+/// too.
 fn give_up_uncovered(state: &mut ClusterState, evidence: &[Sealed], uncovered: &[Uncovered]) {
     state.syncs.retain(|c| !uncovered.iter().any(|u| u.config == *c));
-    // Where only the mixture with another is not covered, the newest of its epoch stays.
+    // If only a combination of an epoch's configurations is uncovered, keep the newest one of that
+    // epoch.
     let mixed = candidate::uncovered(state, evidence);
     let newest: BTreeMap<Epoch, u64> = state.syncs.iter().map(|c| (c.epoch, c.seq)).collect();
     state.syncs.retain(|c| {
@@ -683,7 +687,7 @@ fn activate(
     }
     expect_syncs(state, syncs)?;
     keep_newest_sync(state);
-    // What it holds is what there is from now on.
+    // The new primary's data is authoritative from now on, so verification ends.
     state.verify = None;
     if let Some(tenure) = &mut state.tenure {
         tenure.stage = Stage::Active { postmaster_start_us };
@@ -698,7 +702,7 @@ fn activate(
     Ok(APPLIED)
 }
 
-// ---- what agents say ----
+// ---- alarms and notices from agents ----
 
 fn note_health(
     state: &mut ClusterState,
@@ -724,7 +728,8 @@ fn note_health(
         changed = true;
     }
     if changed {
-        // A text that changes while an alarm holds is no news: the report has the newest.
+        // Keep the stored text of an alarm that is still raised. The member's report has the latest
+        // text.
         let kept = wanted
             .into_iter()
             .map(|a| held.iter().find(|h| h.key() == a.key()).cloned().unwrap_or(a));
@@ -750,9 +755,9 @@ fn note_health(
 
 // ---- synchronous configurations ----
 
-/// Adds a newer epoch's configuration. An older one ends by it where it is alone in its epoch, and
-/// whoever covers the newer covers the older. So the list stays short however many promotions fail
-/// in a row.
+/// Adds the synchronous configuration of a newer epoch. Drops each older configuration that is the
+/// only one of its epoch and is covered whenever the new one is. This keeps the list short however
+/// many promotions fail in a row.
 fn add_sync(state: &mut ClusterState, sync: SyncConfig) {
     let all = state.syncs.clone();
     let alone = |c: &SyncConfig| all.iter().filter(|o| o.epoch == c.epoch).count() == 1;
@@ -780,7 +785,8 @@ fn begin_sync_change(
     let primary = expect_open(state, epoch)?.member.clone();
     expect_syncs(state, syncs)?;
     check_sync(state, to, &primary, epoch)?;
-    // Grants, which heal, may use the whole of the list; changes only half of it.
+    // Grants restore service, so they may fill the whole list. Configuration changes may use only
+    // half of it.
     if state.syncs.len() >= SYNCS_MAX / 2 {
         return Err(Rejection::BadSync {
             config: to.to_string(),

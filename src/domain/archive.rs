@@ -1,43 +1,45 @@
-//! What is known of the operator's archive of a cluster's log.
+//! Progress of a cluster's WAL archiving through the operator's `archive_command`.
 //!
-//! Owns the statement that members pass on to each other, by their reports and the leader's answers.
-//! Nothing is decided by it but what a new primary hands over to the archive.
+//! Members pass this status to each other through their reports and the leader's replies. It
+//! decides only which WAL a new primary queues for archiving.
 
 use std::cmp::Reverse;
 
 use quorate_types::{Epoch, Lsn, Timeline};
 use serde::{Deserialize, Serialize};
 
-/// What a primary says of the archive. Of two statements the greater one is newer.
+/// Archive progress as reported by a primary. Of two values, the greater one is newer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Archived {
-    /// Its epoch.
+    /// Epoch of the reporting primary.
     pub epoch: Epoch,
-    /// Whether it has ended, so that this is its last word.
+    /// Whether the primary has stopped, which makes this report final.
     pub ended: bool,
-    /// Every whole segment of its log that ends by here is archived, but for those in the hole.
+    /// Every complete WAL segment that ends at or before this LSN is archived, except those in
+    /// `hole`.
     pub until: Lsn,
-    /// Every history file up to that of this timeline is archived.
+    /// All timeline history files up to and including this timeline are archived.
     pub histories: Timeline,
-    /// Where its own timeline begins.
+    /// LSN at which the primary's own timeline starts.
     #[serde(default)]
     pub start: Lsn,
-    /// What neither the archive nor that primary has. Within an epoch it ends, and none begins.
+    /// WAL that is neither in the archive nor on the primary. Within an epoch a gap can close, but
+    /// no new one opens.
     #[serde(default)]
     pub hole: Reverse<Option<Hole>>,
 }
 
-/// WAL that an archive lacks, in whole segments.
+/// Range of whole WAL segments missing from the archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Hole {
-    /// Its first byte.
+    /// Start LSN, inclusive.
     pub from: Lsn,
-    /// The first byte behind it.
+    /// End LSN, exclusive.
     pub end: Lsn,
 }
 
 impl Hole {
-    /// Whether it has the segment that begins at `lsn`.
+    /// Whether the gap contains the segment that starts at `lsn`.
     pub fn has(&self, lsn: Lsn) -> bool {
         (self.from..self.end).contains(&lsn)
     }

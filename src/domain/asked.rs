@@ -1,4 +1,4 @@
-//! What somebody asked for, in the words of the log of access.
+//! Descriptions of commands for the audit log.
 
 use crate::clusters::ClustersChange;
 use crate::command::Change;
@@ -7,7 +7,7 @@ use crate::nodes::{NodesAct, NodesCommand};
 use crate::operation::{Later, Restart};
 
 impl Change {
-    /// What it does, for a person.
+    /// Returns a human-readable description of the change.
     pub fn what(&self) -> String {
         match self {
             Self::CreateCluster { .. } | Self::Clusters(ClustersChange::Create { .. }) => {
@@ -47,14 +47,14 @@ impl Change {
                 MembershipChange::Permit { member, .. } => format!("{member} may come back"),
             },
             Self::Requested { change, .. } => change.what(),
-            // Nobody asks for these: the control plane decides them by itself.
+            // The remaining changes come from the control plane, not from a user request.
             _ => "a step of the control plane".to_owned(),
         }
     }
 }
 
 impl NodesCommand {
-    /// What it does, for a person.
+    /// Returns a human-readable description of the command.
     pub fn what(&self) -> String {
         match &self.act {
             NodesAct::Add { name, .. } => format!("added node {name}"),

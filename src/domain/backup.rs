@@ -1,7 +1,7 @@
-//! What is known of a cluster's backups.
+//! Backup status of a cluster.
 //!
-//! Owns the statement that the process for backups makes of a member, for its agent and for people. Nothing about
-//! leadership is decided by it.
+//! The backup process writes this status for each member. The agent reads it and operators see it.
+//! It has no effect on which member is primary.
 
 use std::time::Duration;
 
@@ -12,35 +12,36 @@ use crate::glance::span;
 use crate::observation::Observations;
 use crate::standby::{Following, STALE_MS};
 
-/// What the process for backups knows, as the member of its node sees it.
+/// Status that the backup process reports for the member on its node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Note {
-    /// The log from here on is not at the sites yet: members keep it. `None` if there is nothing to keep it for.
+    /// Oldest LSN that is not yet in the repositories. Members retain WAL from here on. `None` if
+    /// no WAL needs to be retained.
     pub log_wanted: Option<Lsn>,
-    /// Up to where the sites have the log without a gap, on which timeline.
+    /// Timeline and LSN up to which the repositories have WAL without a gap.
     pub log_until: Option<(Timeline, Lsn)>,
-    /// Most of the log that is kept for the sites.
+    /// Maximum number of WAL bytes retained for the repositories.
     pub log_bytes_max: Option<u64>,
-    /// What can be restored.
     pub coverage: Coverage,
-    /// What is wrong, with what to do about it.
+    /// Current problems, each with a hint.
     pub problems: Vec<String>,
 }
 
-/// What can be restored of a cluster, as one of its members has found at the sites.
+/// Recovery window and backup health of a cluster, as one member found them in the repositories.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Coverage {
-    /// When the member last asked the sites which backups there are; 0 if it never did.
+    /// When the member last listed the backups in the repositories; 0 if never.
     pub looked: WallMillis,
-    /// The first moment that can be restored; `None` if no base backup leads to the newest log.
+    /// Earliest point-in-time recovery target; `None` if no base backup connects to the newest WAL.
     pub from: Option<WallMillis>,
-    /// Everything that was committed until then can be restored.
+    /// Every transaction committed up to this time can be restored.
     pub until: Option<WallMillis>,
     /// The newest base backup.
     pub base: Option<Base>,
-    /// When the repository that was proven longest ago passed its test restore; `None` if one has not.
+    /// Oldest of the repositories' last successful test restores; `None` if a repository has not
+    /// passed one.
     pub verified: Option<WallMillis>,
     /// Why that test restore did not check the tables.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -51,21 +52,21 @@ pub struct Coverage {
     /// The repositories with damaged or missing objects that a check could not repair.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub damaged: Vec<String>,
-    /// How many sites do not answer.
+    /// Number of unreachable repositories.
     pub sites_away: u32,
-    /// Whether people have been given the key; `None` if that is not known.
+    /// Whether the encryption key has been exported; `None` if unknown.
     pub key_exported: Option<bool>,
-    /// The control plane of the other data centre that leads the cluster, where the member's data follows that; empty
-    /// while none does.
+    /// In a standby cluster, the control plane of the primary cluster that it follows. Empty while
+    /// there is no primary cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub follows: Option<String>,
-    /// Whether it streams from the primary there.
+    /// Whether the member streams WAL from the primary cluster.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub streams: bool,
-    /// The member's replay, while it is one of a standby cluster and its server answers.
+    /// Replay status of the member, while it is in a standby cluster and its server responds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub following: Option<Following>,
-    /// The operator's own command, where there is one.
+    /// Status of the operator's custom backup command, if one is configured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub command: Option<Ran>,
     /// Changes whenever a member asks the primary to archive its pending WAL and all members to read the repositories
@@ -74,34 +75,35 @@ pub struct Coverage {
     pub refresh_token: Option<u64>,
 }
 
-/// What a command of the operator's for base backups did, as a member knows.
+/// Status of the operator's custom base backup command, as known to one member.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Ran {
-    /// When it last succeeded, on whichever member.
+    /// When the command last succeeded, on any member.
     pub ended: Option<WallMillis>,
-    /// Since when this member runs it.
+    /// When the current run on this member started.
     pub since: Option<WallMillis>,
-    /// What is wrong with it on this member.
+    /// Problem with the command on this member.
     pub problem: Option<String>,
 }
 
-/// A base backup.
+/// Completion time and size of a base backup.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Base {
-    /// When it ended.
+    /// Completion time.
     pub ended: WallMillis,
-    /// Bytes of its files.
+    /// Total size of the backup's files.
     pub bytes: u64,
 }
 
 impl Coverage {
-    /// What all members know together: of each thing the newest that any of them says. `None` if none knows anything.
+    /// Merges the coverage reported by several members, taking the newest value of each field.
+    /// Returns `None` if no member has any information.
     pub fn of_all<'a>(members: impl IntoIterator<Item = &'a Self>) -> Option<Self> {
         let all: Vec<_> = members.into_iter().filter(|one| one.is_known()).collect();
         let looked = *all.iter().max_by_key(|one| one.looked)?;
-        // Whoever leads says every few seconds how far the log has got, and to how many sites.
+        // The primary reports its archived WAL and the reachable repositories every few seconds.
         let sent = all.iter().max_by_key(|one| one.until)?;
         let commands = || all.iter().filter_map(|one| one.command.as_ref());
         let command = commands().next().map(|_| Ran {
@@ -129,28 +131,29 @@ impl Coverage {
         })
     }
 
-    /// Whether a member knows anything.
+    /// Whether there is any backup information, built-in or from a custom command.
     pub fn is_known(&self) -> bool {
         self.is_ours() || self.command.is_some()
     }
 
-    /// Whether there are backups of Quorate's own, or are to be.
+    /// Whether Quorate's built-in backups exist or are configured.
     pub fn is_ours(&self) -> bool {
         self.looked > WallMillis(0)
     }
 
-    /// When the newest base backup ended, whoever took it.
+    /// Returns the completion time of the newest base backup, built-in or from a custom command.
     pub fn newest(&self) -> Option<WallMillis> {
         let by_command = self.command.as_ref().and_then(|ran| ran.ended);
         self.base.map(|base| base.ended).max(by_command)
     }
 
-    /// The same of members that have reported.
+    /// Merges the coverage of all members that have reported.
     pub fn of_members(observations: &Observations) -> Option<Self> {
         Self::of_all(observations.members.values().filter_map(|seen| seen.report.backups.as_ref()))
     }
 
-    /// How long ago the last moment was that can be restored; `None` if none can be.
+    /// Returns the age of the latest restorable point (the current RPO), or `None` if nothing can
+    /// be restored.
     pub fn behind(&self, now: WallMillis) -> Option<Duration> {
         // The last commit of an idle cluster is old, and a standby cluster that has replayed it lacks nothing.
         let following =
@@ -159,7 +162,7 @@ impl Coverage {
         self.from.and(self.until).map(|until| lag.unwrap_or_else(|| since(until, now)))
     }
 
-    /// The same for people, in one line without a full stop.
+    /// Returns a one-line human-readable summary without a final period.
     pub fn said(&self, now: WallMillis) -> String {
         let ago = |at: WallMillis| format!("{} ago", span(since(at, now)));
         let command = self.command.as_ref().map(|ran| match ran.ended {

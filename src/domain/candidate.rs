@@ -1,4 +1,5 @@
-//! Who may be promoted: the read quorum, the order of candidates, and every reason against one.
+//! Selection of the failover candidate: the read quorum, the ranking of candidates, and the reasons
+//! to reject one.
 
 use std::collections::BTreeSet;
 
@@ -13,37 +14,29 @@ use crate::rule::Rule;
 use crate::state::{CloseReason, ClusterState, Operation, OperationKind, SynchronousMode, Tenure};
 use crate::sync::{self, Uncovered};
 
-/// Why nobody, or not this one, is granted the next epoch.
+/// Reason why no member, or not the proposed one, can be granted the next epoch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum Refusal {
-    /// Not every synchronous configuration in force is covered.
+    /// The sealed members do not cover every synchronous configuration in force.
     #[error("acknowledged commits could be missing: {}", describe(uncovered))]
-    NotCovered {
-        /// Which are not.
-        uncovered: Vec<Uncovered>,
-    },
-    /// Nobody is sealed and fit.
+    NotCovered { uncovered: Vec<Uncovered> },
     #[error("no member is sealed for epoch {epoch} and fit to be primary")]
-    NoCandidate {
-        /// For which epoch.
-        epoch: Epoch,
-    },
-    /// Another member is better.
+    NoCandidate { epoch: Epoch },
+    /// Another member ranks higher than the proposed one.
     #[error("{better} holds more than {member}: it has to be promoted instead")]
     NotTheBest {
-        /// Who was to be granted.
+        /// The proposed member.
         member: MemberName,
-        /// Who is better.
         better: MemberName,
     },
-    /// In asynchronous mode the best candidate is further behind than the operator allows.
+    /// In asynchronous mode, the best candidate lags by more than `max_lag_bytes`.
     #[error("{why}")]
     TooFarBehind {
-        /// Why, with the positions.
+        /// Explanation, including the LSNs.
         why: String,
     },
-    /// After a recovery of the control plane not all members are sealed.
+    /// After a control plane recovery, not all promotable members are sealed.
     #[error(
         "the control plane was recovered, and its state may not be the newest: only where all \
          members that may lead are sealed is it known who has every acknowledged commit; missing: \
@@ -51,18 +44,13 @@ pub enum Refusal {
         MemberName::list(missing)
     )]
     Unverified {
-        /// Who is not.
+        /// Members that are not sealed.
         missing: Vec<MemberName>,
     },
-    /// The evidence names a member twice, or one that does not exist, or that has not promised the
-    /// epoch.
+    /// The evidence is invalid: for example, it names a member twice, an unknown member, or one
+    /// that has not promised the epoch.
     #[error("the evidence about {member} does not count: {why}")]
-    BadEvidence {
-        /// About whom.
-        member: MemberName,
-        /// Why.
-        why: String,
-    },
+    BadEvidence { member: MemberName, why: String },
 }
 
 fn describe(uncovered: &[Uncovered]) -> String {
@@ -79,7 +67,6 @@ fn describe(uncovered: &[Uncovered]) -> String {
 }
 
 impl Refusal {
-    /// The rule that it is.
     pub fn rule(&self) -> Rule {
         match self {
             Refusal::NotCovered { .. } => rule!("takeover.read-quorum"),
@@ -92,7 +79,7 @@ impl Refusal {
     }
 }
 
-/// Whether a piece of evidence counts for the next epoch of `state`.
+/// Checks that every entry of the evidence is valid for the next epoch of `state`.
 fn check_evidence(state: &ClusterState, evidence: &[Sealed]) -> Result<(), Refusal> {
     for (i, sealed) in evidence.iter().enumerate() {
         let bad = |why: &str| {
@@ -113,21 +100,23 @@ fn check_evidence(state: &ClusterState, evidence: &[Sealed]) -> Result<(), Refus
     Ok(())
 }
 
-/// Why what a sealed member says of its own log does not count for the next epoch, if so.
+/// Returns the reason why a sealed member's report of its WAL is invalid for the next epoch, if
+/// any.
 pub fn evidence_problem(state: &ClusterState, sealed: &Sealed) -> Option<&'static str> {
     if sealed.promised < state.epoch.next() && !mutant::without(Mutant::OldSealCounts) {
         return Some("it has not promised the epoch that is to be granted");
     }
-    // WAL of an epoch that was never granted is nobody's: it must not decide anything.
+    // WAL of an epoch that was never granted is illegitimate and must not affect the choice.
     if sealed.held > state.epoch || sealed.wal_epoch > state.epoch {
         return Some("it claims an epoch that was never granted");
     }
-    // Only its own holder has such WAL; and that may have been granted a later epoch on it, and have
-    // taken that up without being promoted to it. A rewind or a copy forgets what was held.
+    // Only the holder of an epoch can have WAL from its unrecorded promotion. That holder may since
+    // have accepted a later epoch without being promoted in it. A rewind or a re-clone resets the
+    // held epoch.
     let recorded = state.lineage.0.iter().any(|e| e.epoch == sealed.wal_epoch);
-    // What was given up once is of epochs that the lineage has no more, and can be restored.
+    // A restore can bring back discarded WAL, from epochs that are no longer in the lineage.
     let restored = state.restoring().is_some_and(|(_, member)| *member == sealed.member);
-    // A state in doubt may lack the promotion.
+    // An unverified state may lack the record of the promotion.
     let known = recorded || restored || state.verify.is_some();
     if !known && sealed.held < sealed.wal_epoch {
         return Some("it has WAL of an epoch whose promotion was never recorded");
@@ -138,8 +127,8 @@ pub fn evidence_problem(state: &ClusterState, sealed: &Sealed) -> Option<&'stati
     None
 }
 
-/// Whether `a` is a better candidate than `b`: more WAL, by (epoch, position); then fitness,
-/// the operator's wish, priority, and name.
+/// Whether `a` ranks above `b`: first by WAL (epoch, LSN), then by free disk space, the preferred
+/// candidate, priority and name.
 fn better(state: &ClusterState, a: &Sealed, b: &Sealed, wish: Option<&MemberName>) -> bool {
     let rank = |s: &Sealed| {
         let priority = state.members.get(&s.member).map_or(0, |m| m.priority);
@@ -148,8 +137,8 @@ fn better(state: &ClusterState, a: &Sealed, b: &Sealed, wish: Option<&MemberName
     rank(a) > rank(b) || (rank(a) == rank(b) && a.member < b.member)
 }
 
-/// Whether PostgreSQL has crashed more often of late than failovers may follow. `now` is
-/// wall-clock time; a crash that a wrong clock put into the future is not of late.
+/// Whether PostgreSQL crashed more than `crash_failovers_max` times within the crash window. `now`
+/// is wall-clock time. A crash that a wrong clock dated in the future does not count.
 pub fn crash_bound_exceeded(state: &ClusterState, now: WallMillis) -> bool {
     let window = state.spec.crash_window_ms;
     let recent = |at: &&WallMillis| now.0.checked_sub(at.0).is_some_and(|age| age < window);
@@ -157,8 +146,9 @@ pub fn crash_bound_exceeded(state: &ClusterState, now: WallMillis) -> bool {
     crashes > state.spec.crash_failovers_max as usize
 }
 
-/// Who is wanted among equally advanced candidates: the operator's choice; or past the bound on
-/// crashes the crashed member itself, so that the crash does not walk through the cluster.
+/// Returns the member to prefer among candidates with equal WAL: the operator's target or, past the
+/// crash limit, the crashed member itself, so that a recurring crash does not spread through the
+/// cluster.
 pub fn wish(state: &ClusterState, now: WallMillis) -> Option<MemberName> {
     if let Some(op) = state.operation.as_ref().filter(|op| decides(op)) {
         return wished(op);
@@ -168,17 +158,17 @@ pub fn wish(state: &ClusterState, now: WallMillis) -> Option<MemberName> {
     (crashed && crash_bound_exceeded(state, now)).then(|| tenure.member.clone())
 }
 
-/// Whether the operation decides who is primary next: the bound on crashes gives way to it.
+/// Whether the operation determines the next primary. Such an operation overrides the crash limit.
 pub fn decides(operation: &Operation) -> bool {
     !matches!(operation.kind, OperationKind::RollingRestart { target: None, .. })
 }
 
-/// The evidence as it counts for coverage. The member of the closed epoch counts as its holder,
-/// even where it never heard of the grant: it was the best of a covering quorum then, its promise
-/// has kept it from older WAL since, there is no later epoch to be rewound to, and nobody else
-/// could write in that epoch.
+/// Returns the evidence as it counts for coverage. The grantee of the closed epoch counts as its
+/// holder even if it never learned of the grant: it was the best of a covering quorum then, its
+/// promise has kept it from older WAL since, there is no later epoch to be rewound to, and no other
+/// member could write in that epoch.
 fn counted(state: &ClusterState, evidence: &[Sealed]) -> Vec<Sealed> {
-    // An epoch that was raised to has no holder.
+    // An epoch that was raised after a recovery has no holder.
     let is_grant =
         |t: &&Tenure| t.closed.as_ref().is_some_and(|c| c.reason != CloseReason::Recovered);
     let granted = state.tenure.as_ref().filter(is_grant);
@@ -193,35 +183,38 @@ fn counted(state: &ClusterState, evidence: &[Sealed]) -> Vec<Sealed> {
     counted
 }
 
-/// What a grant rests on, as to acknowledged commits.
+/// Justification of a grant with respect to acknowledged commits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Proof {
-    /// The read quorum: none can be missing.
+    /// The read quorum: no acknowledged commit can be missing.
     Quorum,
-    /// More than that: nobody can acknowledge one any more, whatever still runs.
+    /// Stronger than the read quorum: no further commit can be acknowledged, even if the old
+    /// primary still runs.
     Silence,
-    /// The operator's `max_lag_bytes`: the primary was last known to be here.
+    /// Loss within `max_lag_bytes` of this LSN, the last known one of the primary.
     WithinLagOf(Lsn),
-    /// The operator's word for this failover.
+    /// The operator accepted data loss for this failover.
     Waived,
 }
 
-/// What is not proven by these sealed members: the configurations that they do not cover.
+/// Returns the synchronous configurations that these sealed members do not cover.
 pub fn uncovered(state: &ClusterState, evidence: &[Sealed]) -> Vec<Uncovered> {
     let counted = counted(state, evidence);
     sync::uncovered(&state.syncs, &counted.iter().collect::<Vec<_>>())
 }
 
-/// Whether the next epoch may be granted while the lease of the one before still runs. The cluster
-/// has to have chosen that; a state in doubt may not know every synchronous configuration; and a restore
-/// goes back behind what they guard.
+/// Whether the next epoch may be granted before the previous lease expires. The cluster must have
+/// early failover enabled. An unverified state rules it out, because it may lack a synchronous
+/// configuration. So does a restore, which goes back before the commits that those configurations
+/// protect.
 pub fn may_be_early(state: &ClusterState) -> bool {
     state.spec.early_takeover && state.verify.is_none() && state.restoring().is_none()
 }
 
-/// Chooses among sealed members. All that counts in the quorum counts in the choice.
+/// Chooses the next primary among the sealed members. Every member that counts in the quorum is a
+/// candidate.
 ///
-/// Where the proof is waived, `wish` is followed even where another has more.
+/// If the proof is waived, the preferred member is chosen even if another has more WAL.
 pub fn choose<'a>(
     state: &ClusterState,
     evidence: &'a [Sealed],
@@ -265,8 +258,9 @@ pub fn choose<'a>(
     }
 }
 
-/// Whether the operator's `max_lag_bytes` allows for what `best` may lack. It never stands in for
-/// a synchronous configuration, and positions are compared only within the last epoch that wrote.
+/// Checks that the WAL that `best` may lack is within `max_lag_bytes`. The limit never substitutes
+/// for a synchronous configuration, and LSNs are compared only within the last epoch that wrote
+/// WAL.
 fn check_lag(
     state: &ClusterState,
     uncovered: &[Uncovered],
@@ -282,7 +276,7 @@ fn check_lag(
     let Some(max) = max else {
         return Err(Refusal::NotCovered { uncovered: uncovered.to_vec() });
     };
-    // What was agreed on counts as well, whoever leads the control plane now.
+    // Also use the LSN committed through Raft, which survives a change of the Raft leader.
     let end = match state.primary_end {
         Some((epoch, agreed)) if epoch == best.wal_epoch => end.max(agreed),
         _ => end,

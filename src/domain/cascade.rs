@@ -1,8 +1,9 @@
-//! Whether a standby that is to stream from another one can, and when it goes back to it.
+//! Health tracking of a standby's upstream in cascading replication: when to fall back to the
+//! primary and when to return.
 //!
-//! Pure: the agent asks the upstream, and brings the time. It is left soon, and gone back to only
-//! once it was well for a while, which grows each time that it was left: a member that changed its
-//! upstream all the time would be worse off than one that stays with the primary.
+//! This module is pure: the agent probes the upstream and passes in the time. A failing upstream is
+//! left quickly. The standby returns only after the upstream has been healthy for a backoff that
+//! grows each time it is left, because constant switching is worse than staying on the primary.
 
 use std::time::Duration;
 
@@ -10,35 +11,38 @@ use quorate_types::{BootTime, Epoch};
 
 use crate::desired::Upstream;
 
-/// How long nothing may be streamed from the upstream until it is left.
+/// Time without streaming after which the upstream is left.
 pub const SILENT: Duration = Duration::from_secs(4);
-/// How long an upstream from which it streams may be unfit (cut off itself, or too far behind).
+/// Time for which the current upstream may be unfit (disconnected itself, or lagging too far).
 pub const UNFIT: Duration = Duration::from_secs(8);
-/// How long it must have been well, the first time and at most.
+/// Initial and maximum time for which an upstream must be healthy before the standby returns to it.
 pub const WELL_MIN: Duration = Duration::from_secs(8);
 pub const WELL_MAX: Duration = Duration::from_secs(300);
-/// After how long with it nothing is held against it any more.
+/// Time with the same upstream after which the backoff is reset.
 pub const CALM: Duration = Duration::from_secs(600);
-/// How long it may be lost before that is an alarm: changes of the primary are none.
+/// Time for which the upstream may be lost before an alarm is raised. A change of primary should
+/// not raise one.
 pub const ALARM: Duration = Duration::from_secs(15);
 
-/// What is known of the upstream of one member.
+/// Health of one member's cascading upstream.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Watch {
     asked: Option<(Epoch, Upstream)>,
-    /// Set while it is not to be streamed from, since when.
+    /// When the upstream became unusable; `None` while it is usable.
     lost: Option<BootTime>,
     silent: Option<BootTime>,
     unfit: Option<BootTime>,
     well: Option<BootTime>,
     found: BootTime,
-    /// How long it must have been well; zero where it was never left.
+    /// Time for which the upstream must be healthy before it is used again; zero if it was never
+    /// left.
     patience: Duration,
 }
 
 impl Watch {
-    /// Says whom it is to stream from, in which epoch; `there` where it does already. Of another
-    /// upstream, or under another primary, nothing is known at first: it must be asked anew.
+    /// Sets the desired upstream for an epoch. `streaming` says whether the member already streams
+    /// from it. A new upstream or a new epoch resets the health state, so the upstream must be
+    /// probed again.
     pub fn ask(&mut self, epoch: Epoch, upstream: &Upstream, there: bool, now: BootTime) {
         if self.asked.as_ref().is_some_and(|(e, u)| *e == epoch && u == upstream) {
             return;
@@ -53,27 +57,27 @@ impl Watch {
         };
     }
 
-    /// Says that it is to stream from the primary.
+    /// Clears the upstream: the member streams from the primary.
     pub fn forget(&mut self) {
         *self = Self::default();
     }
 
-    /// Whether it cannot be streamed from, as far as known.
+    /// Whether the upstream is currently considered unusable.
     pub fn is_lost(&self) -> bool {
         self.lost.is_some()
     }
 
-    /// Whether that is an alarm.
+    /// Whether the upstream has been lost long enough to raise an alarm.
     pub fn is_alarm(&self, now: BootTime) -> bool {
         self.lost.is_some_and(|since| now.since(since) >= ALARM)
     }
 
-    /// Whom it is to stream from.
+    /// Returns the desired upstream.
     pub fn upstream(&self) -> Option<&Upstream> {
         self.asked.as_ref().map(|(_, upstream)| upstream)
     }
 
-    /// Notes whether WAL comes from it, while it is followed.
+    /// Records whether WAL is arriving from the upstream while it is in use.
     pub fn note_streaming(&mut self, streams: bool, now: BootTime) {
         if streams {
             self.silent = None;
@@ -85,7 +89,7 @@ impl Watch {
         }
     }
 
-    /// Notes what it answered, of which `epoch` it was asked.
+    /// Records the result of a probe of the upstream that was made in `epoch`.
     pub fn note_answer(&mut self, epoch: Epoch, fit: bool, now: BootTime) {
         if self.asked.as_ref().is_none_or(|(e, _)| *e != epoch) {
             return;
@@ -107,7 +111,7 @@ impl Watch {
         }
     }
 
-    /// It cannot be followed now.
+    /// Marks the upstream as unusable and, if it was usable, doubles the backoff.
     pub fn lose(&mut self, now: BootTime) {
         if self.lost.is_none() {
             self.lost = Some(now);
@@ -131,7 +135,7 @@ mod tests {
         Upstream { member: MemberName::new(name).unwrap(), address: format!("{name}:1") }
     }
 
-    /// An upstream that was followed from the beginning.
+    /// Returns a tracker whose upstream has been in use from the start.
     fn followed() -> Watch {
         let mut watch = Watch::default();
         watch.ask(Epoch(5), &upstream("b"), false, at(0));

@@ -1,74 +1,69 @@
-//! The catalogue of PostgreSQL's settings, and whether a value fits one of them.
+//! Catalog of PostgreSQL settings, and validation of values against it.
 //!
-//! Pure. A member that runs sends its catalogue to the leader, which keeps it in memory: what is
-//! asked for is judged by the version that runs, and nothing of it is ever agreed on.
+//! This module is pure. A running member sends its catalog to the leader, which keeps it in memory.
+//! Requested settings are thus checked against the running version, and the catalog never enters
+//! the Raft log.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// Most settings of a catalogue. PostgreSQL 17 has some 380, and extensions add to them.
+/// Maximum number of settings in a catalog. PostgreSQL 17 has about 380, and extensions add more.
 pub const ENTRIES_MAX: usize = 5000;
 
-/// What one PostgreSQL knows of its settings (manual, section 54.24, `pg_settings`).
+/// The settings of one PostgreSQL server, from `pg_settings` (manual, section 54.24).
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Catalogue {
-    /// Its major version.
+    /// PostgreSQL major version.
     pub major: u32,
-    /// By name, in lower case.
+    /// Settings by lowercase name.
     pub entries: BTreeMap<String, Entry>,
 }
 
-/// One setting.
+/// Definition of one setting.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The kind of its values.
     pub kind: Kind,
-    /// When a change of it takes effect.
+    /// When a change takes effect.
     pub context: Context,
-    /// Whether it is not the operator's, and why, as a clause.
+    /// If Quorate manages the setting, the reason, as a clause for an error message.
     #[serde(default)]
     pub owned: Option<String>,
 }
 
-/// The kind of a setting's values.
+/// Value type of a setting.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {
-    /// On or off.
     Bool,
-    /// Any text.
     Text,
-    /// One of some words.
     Enum {
-        /// Which.
+        /// Allowed values.
         words: Vec<String>,
     },
-    /// A whole number.
     Integer {
-        /// The least, in its unit.
+        /// Minimum, in `unit`.
         min: f64,
-        /// The greatest.
+        /// Maximum, in `unit`.
         max: f64,
-        /// Its unit, such as `8kB` or `ms`; empty for none.
+        /// Unit, such as `8kB` or `ms`; empty for none.
         unit: String,
     },
-    /// A number.
     Real {
-        /// The least, in its unit.
+        /// Minimum, in `unit`.
         min: f64,
-        /// The greatest.
+        /// Maximum, in `unit`.
         max: f64,
-        /// Its unit; empty for none.
+        /// Unit; empty for none.
         unit: String,
     },
 }
 
-/// When a change takes effect.
+/// When a change of a setting takes effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Context {
-    /// Never: it shows how PostgreSQL was built or its data made.
+    /// Never: the setting is fixed at build time or by `initdb`.
     Internal,
     /// At a restart.
     Restart,
@@ -77,7 +72,7 @@ pub enum Context {
 }
 
 impl Context {
-    /// By the word in `pg_settings.context`.
+    /// Parses a value of `pg_settings.context`.
     pub fn parse(word: &str) -> Self {
         match word {
             "internal" => Self::Internal,
@@ -87,12 +82,10 @@ impl Context {
     }
 }
 
-/// What is wrong with a setting, and how to mend it: clauses.
+/// Validation error for a setting. Both fields are clauses for an error message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
-    /// What is wrong.
     pub problem: String,
-    /// What to do.
     pub mend: String,
 }
 
@@ -101,8 +94,8 @@ fn problem(problem: impl Into<String>, mend: impl Into<String>) -> Problem {
 }
 
 impl Catalogue {
-    /// What is wrong with `value` of the setting `name`, if anything. A name with a dot belongs to an
-    /// extension, which may not be loaded yet: it is let through, and PostgreSQL says more.
+    /// Validates `value` for the setting `name`. An unknown name with a dot belongs to an extension
+    /// that may not be loaded yet. It is accepted here and left for PostgreSQL to check.
     pub fn check(&self, name: &str, value: &str) -> Result<(), Problem> {
         let lower = name.to_ascii_lowercase();
         let Some(entry) = self.entries.get(&lower) else {
@@ -130,13 +123,13 @@ impl Catalogue {
         check_value(&entry.kind, value)
     }
 
-    /// Whether a change of the setting takes effect only at a restart; `None` where it is not known.
+    /// Whether changing the setting requires a restart; `None` for an unknown setting.
     pub fn needs_restart(&self, name: &str) -> Option<bool> {
         let entry = self.entries.get(&name.to_ascii_lowercase())?;
         Some(entry.context == Context::Restart)
     }
 
-    /// The name that is most like this one, where one is like it at all.
+    /// Returns the most similar setting name, if any is close enough.
     fn nearest(&self, name: &str) -> Option<&str> {
         let limit = (name.len() / 3).clamp(1, 4);
         let near = |known: &&String| known.len().abs_diff(name.len()) <= limit;
@@ -153,7 +146,7 @@ fn check_value(kind: &Kind, value: &str) -> Result<(), Problem> {
         Kind::Bool => Err(problem("is neither on nor off", "write on or off")),
         Kind::Enum { words } => {
             let found = words.iter().any(|w| w.eq_ignore_ascii_case(value));
-            // Many enumerations that have on and off take every spelling of them.
+            // Many enums with `on` and `off` accept every Boolean spelling.
             let spelled = words.iter().any(|w| w == "on" || w == "off") && boolean(value).is_some();
             if found || spelled {
                 return Ok(());
@@ -181,8 +174,7 @@ fn in_range(number: f64, min: f64, max: f64, unit: &str) -> Result<(), Problem> 
     Err(problem(what, format!("write a value from {min} to {max}{unit}")))
 }
 
-/// Spellings of on and off: any unambiguous beginning, whatever the case (PostgreSQL manual, section
-/// 20.1.1).
+/// Parses a Boolean: any unambiguous prefix, case-insensitive (PostgreSQL manual, section 20.1.1).
 fn boolean(value: &str) -> Option<bool> {
     let value = value.to_ascii_lowercase();
     let begins = |word: &str, least: usize| value.len() >= least && word.starts_with(&value);
@@ -208,7 +200,8 @@ const TIME: [(&str, f64); 6] = [
     ("d", 86_400_000.0),
 ];
 
-/// A number with an optional unit, in the setting's own unit (PostgreSQL manual, section 20.1.1).
+/// Parses a number with an optional unit and converts it to the setting's unit (PostgreSQL manual,
+/// section 20.1.1).
 fn number(value: &str, unit: &str, whole: bool) -> Result<f64, Problem> {
     let text = value.trim();
     let example = if unit.is_empty() { "10".to_owned() } else { example(unit) };
@@ -219,7 +212,7 @@ fn number(value: &str, unit: &str, whole: bool) -> Result<f64, Problem> {
     if suffix.is_empty() {
         return Ok(number);
     }
-    // A unit of a setting can be a multiple of another: 8kB, 16MB.
+    // A setting's unit can have a multiplier: 8kB, 16MB.
     let at = unit.find(|c: char| !c.is_ascii_digit()).unwrap_or(unit.len());
     let (many, own) = unit.split_at(at);
     let many: f64 = if many.is_empty() { 1.0 } else { many.parse().unwrap_or(1.0) };
@@ -244,7 +237,7 @@ fn example(unit: &str) -> String {
     if memory { "64MB" } else { "30s" }.to_owned()
 }
 
-/// Splits a number from what follows it.
+/// Splits text into a number and its suffix.
 fn split(text: &str, whole: bool) -> (&str, &str) {
     let sign = usize::from(text.starts_with(['-', '+']));
     let hex = whole && text.get(sign..sign + 2).is_some_and(|t| t.eq_ignore_ascii_case("0x"));
@@ -258,7 +251,7 @@ fn split(text: &str, whole: bool) -> (&str, &str) {
         let takes = if hex {
             b.is_ascii_hexdigit() || (end == sign + 1 && matches!(b, b'x' | b'X'))
         } else if matches!(b, b'e' | b'E') && !exponent && end > sign {
-            // Only with digits behind it: no unit begins with an e, but be exact.
+            // An `e` starts an exponent only if digits follow, although no unit starts with one.
             let next = bytes.get(end + 1);
             let digit = |b: Option<&u8>| b.is_some_and(u8::is_ascii_digit);
             exponent = digit(next)
@@ -285,7 +278,7 @@ fn parse(digits: &str, whole: bool) -> Option<f64> {
         if let Some(hex) = hex {
             return i64::from_str_radix(hex, 16).ok().map(|n| sign * n as f64);
         }
-        // As strtol(3) reads it. With an 8 or 9 in it the number ends there for PostgreSQL.
+        // Octal, as in strtol(3). PostgreSQL would stop parsing at an 8 or 9.
         if plain.len() > 1 && plain.starts_with('0') && plain.bytes().all(|b| b.is_ascii_digit()) {
             return i64::from_str_radix(plain, 8).ok().map(|n| sign * n as f64);
         }
@@ -296,7 +289,7 @@ fn parse(digits: &str, whole: bool) -> Option<f64> {
     plain.parse::<f64>().ok().filter(|n| n.is_finite()).map(|n| sign * n)
 }
 
-/// Edits between two names (Levenshtein).
+/// Returns the Levenshtein distance between two names.
 pub fn distance(a: &str, b: &str) -> usize {
     let b: Vec<u8> = b.bytes().collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();

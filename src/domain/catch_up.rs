@@ -22,11 +22,11 @@ use crate::state::ClusterState;
 /// The order to fetch WAL from another sealed member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CatchUp {
-    /// The closed epoch. The order is void in any other.
+    /// The closed epoch. The order is invalid in any other epoch.
     pub epoch: Epoch,
     /// The standby that fetches.
     pub member: MemberName,
-    /// The member that has the WAL, and where that ends.
+    /// The member that has the WAL, and the end of that WAL.
     pub source: Sealed,
 }
 
@@ -41,13 +41,14 @@ pub fn is_possible(state: &ClusterState, behind: &Sealed, source: &Sealed) -> bo
         && (relation == Relation::Prefix || mutant::without(Mutant::CatchUpDiverged))
 }
 
-/// The order for the epoch that is closed now, if there is one.
+/// Returns the catch-up order for the currently closed epoch, if any.
 pub fn current(state: &ClusterState) -> Option<&CatchUp> {
     let closed = state.tenure.as_ref().is_some_and(|tenure| tenure.closed.is_some());
     state.catch_up.as_ref().filter(|order| closed && order.epoch == state.epoch)
 }
 
-/// How the sealed member `own` has to stream, if it was told to catch up and still lacks WAL.
+/// Returns the streaming instructions for the sealed member `own`, if it was ordered to catch up
+/// and still lacks WAL.
 pub fn duty(state: &ClusterState, own: &Sealed) -> Option<FollowDuty> {
     let source = &current(state).filter(|order| order.member == own.member)?.source;
     if own.promised != state.epoch.next() || !is_possible(state, own, source) {

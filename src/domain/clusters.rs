@@ -1,72 +1,72 @@
-//! Clusters that come and go, as the operator asks: what is remembered of those that were removed.
+//! Commands that create and remove clusters, and the records kept of removed clusters.
 
 use quorate_types::{ClusterName, Epoch, SystemId, WallMillis};
 use serde::{Deserialize, Serialize};
 
 use crate::state::{ClusterSpec, ControlState};
 
-/// Most removed clusters that are remembered. Those whose name may be used again go first.
+/// Maximum number of removed clusters on record. Those whose name has been reused are evicted
+/// first.
 pub const REMOVED_CLUSTERS_MAX: usize = 200;
 
-/// A cluster that was removed.
+/// Record of a removed cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemovedCluster {
-    /// Its name.
     pub name: ClusterName,
-    /// Its system identifier, where it had data.
+    /// System identifier, if the cluster had data.
     pub system_id: Option<SystemId>,
-    /// Its highest granted epoch.
+    /// Highest granted epoch.
     pub epoch: Epoch,
-    /// How many members it had.
+    /// Number of members at removal.
     pub members: u32,
-    /// Who asked.
+    /// Requester of the removal.
     pub by: String,
-    /// When, by the proposer's wall clock.
+    /// Time of the removal, by the proposer's wall clock.
     pub at: WallMillis,
-    /// Whether it was removed though members ran.
+    /// Whether the removal was forced while members were running.
     pub forced: bool,
-    /// Whether the operator has created a cluster of that name again since: members may register
-    /// with it.
+    /// Whether the operator has since created a cluster with this name, so that members may
+    /// register again.
     #[serde(default)]
     pub lifted: bool,
-    /// What the operator asked for, to create it again. Since [`crate::level::Level::SECOND`].
+    /// The cluster's configuration, for creating it again. Since [`super::level::Level::SECOND`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub spec: Option<Box<ClusterSpec>>,
 }
 
-/// What a command changes of which clusters there are.
-// Few are made, and none is kept.
+/// A command that creates or removes a cluster.
+// Values of this type are rare and short-lived.
 #[allow(clippy::large_enum_variant)]
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ClustersChange {
-    /// Creates a cluster before any member comes. The name of a removed one is free again by it.
+    /// Creates a cluster before any member registers. This frees the name of a removed cluster.
     Create {
-        /// What the operator asks for.
         spec: ClusterSpec,
-        /// Who asks.
+        /// The requester.
         by: String,
     },
-    /// Forgets a cluster. No renewal of its lease is acknowledged any more, its agents stop
-    /// PostgreSQL and keep the data, and do not create it anew.
+    /// Removes a cluster. Its lease is no longer renewed. Its agents stop PostgreSQL, keep the
+    /// data, and do not re-create the cluster.
     Remove {
         /// The highest granted epoch.
         expect_epoch: Epoch,
-        /// Whether it may be done though members run.
+        /// Whether to remove the cluster even if members are running.
         forced: bool,
-        /// Who asks.
+        /// The requester.
         by: String,
     },
 }
 
 impl ControlState {
-    /// Whether a cluster of that name was removed, and may not come back by itself.
+    /// Whether a cluster with this name was removed and must not be re-created automatically.
     pub fn is_removed(&self, name: &ClusterName) -> bool {
         !self.clusters.contains_key(name)
             && self.removed_clusters.iter().any(|r| r.name == *name && !r.lifted)
     }
 
-    /// What the operator asked for of a cluster that was removed, with its last members to begin with.
+    /// Returns the configuration of a removed cluster, with its last members as the bootstrap
+    /// members.
     pub fn former_spec(&self, name: &ClusterName) -> Option<&ClusterSpec> {
         let removed = self.removed_clusters.iter().rfind(|r| r.name == *name);
         removed?.spec.as_deref()

@@ -1,5 +1,6 @@
-//! Commands: the only way in which replicated state changes. Each names what it expects, so that
-//! one which was decided on an older state is rejected instead of applied.
+//! Raft commands, their replies and their rejections. Commands are the only way to change the
+//! replicated state. Each one states what it expects, so a command that was planned on an older
+//! state is rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,124 +23,98 @@ use crate::state::{CloseReason, ClusterSpec, Outcome, Tags};
 use crate::sync::SyncConfig;
 use crate::token::Token;
 
-/// A command to one cluster.
+/// A command for one cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Command {
-    /// Which cluster.
     pub cluster: ClusterName,
-    /// When it was proposed, by the proposer's wall clock: for histories and for the bound on
+    /// Proposal time by the proposer's wall clock. Used for the event history and for the limit on
     /// crash failovers.
     pub at: WallMillis,
-    /// What to do.
     pub change: Change,
 }
 
-/// What a command changes.
+/// The state change that a command requests.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Change {
-    /// Creates the cluster; without effect where it exists.
-    CreateCluster {
-        /// What the operator asks for.
-        spec: ClusterSpec,
-    },
-    /// Registers a member, or renews its address, priority and tag.
+    /// Creates the cluster. Has no effect if it exists.
+    CreateCluster { spec: ClusterSpec },
+    /// Registers a member, or updates its address, priority and tags.
     RegisterMember {
-        /// Who.
         member: MemberName,
-        /// Its node. A name that is bound to another node is rejected.
+        /// The member's node. A member name that is bound to another node is rejected.
         node: NodeName,
-        /// `host:port` of its PostgreSQL.
+        /// `host:port` of the member's PostgreSQL.
         address: String,
-        /// `host:port` of its agent.
+        /// `host:port` of the member's agent.
         #[serde(default)]
         agent_address: Option<String>,
         /// Breaks ties between candidates.
         priority: i32,
-        /// What the operator says of it.
         tags: Tags,
-        /// The system identifier of the data that it holds, where it holds any.
+        /// System identifier of the member's data, if it has any.
         system_id: Option<SystemId>,
     },
-    /// Entrusts `initdb` to a member.
-    BeginBootstrap {
-        /// To whom.
-        member: MemberName,
-    },
-    /// Takes `initdb` back from a member that failed or is gone.
-    AbandonBootstrap {
-        /// From whom.
-        member: MemberName,
-        /// Why.
-        why: String,
-    },
-    /// The data directory exists; the member is the only one that may lead first.
+    /// Assigns `initdb` to a member.
+    BeginBootstrap { member: MemberName },
+    /// Withdraws `initdb` from a member that failed or is unreachable.
+    AbandonBootstrap { member: MemberName, why: String },
+    /// Records that the data directory exists. Only this member can become the first primary.
     FinishBootstrap {
-        /// Who made it.
         member: MemberName,
-        /// Its system identifier.
         system_id: SystemId,
-        /// The epoch of the timeline that it is on: 1 after `initdb`.
+        /// Epoch of the data's timeline: 1 after `initdb`.
         epoch: Epoch,
     },
-    /// Ends an epoch: no leader acknowledges a renewal of it from then on.
+    /// Closes an epoch. From then on no leader renews its lease.
     Close {
         /// The epoch that must be open.
         expect_epoch: Epoch,
-        /// Why.
         reason: CloseReason,
         /// Whether the holder's stop is proven.
         stopped: bool,
     },
-    /// The holder of a closed epoch has proved that it stopped.
-    RecordStop {
-        /// Which epoch.
-        expect_epoch: Epoch,
-    },
-    /// After a recovery of the control plane: raises the epoch above all that members know.
+    /// Records the proof that the holder of a closed epoch has stopped.
+    RecordStop { expect_epoch: Epoch },
+    /// Raises the epoch above every epoch known to a member, after a control plane recovery.
     RaiseEpoch {
-        /// The epoch that must be the highest granted, and closed.
+        /// Must be the highest granted epoch, and closed.
         expect_epoch: Epoch,
-        /// The highest epoch that each member has heard of.
+        /// Highest epoch known to each member.
         known: BTreeMap<MemberName, Epoch>,
-        /// The failover by which the operator accepts that members are missing.
+        /// ID of the failover operation by which the operator accepts that members are missing.
         accept_missing: Option<u64>,
     },
     /// Grants the next epoch.
     Grant(Grant),
-    /// The holder was promoted to the timeline of its epoch.
+    /// Records that the holder was promoted to the timeline of its epoch.
     RecordPromotion {
-        /// Which epoch.
         expect_epoch: Epoch,
-        /// In which life of the guard.
+        /// The holder's guard instance.
         guard: GuardId,
-        /// Where each epoch of its log begins, itself the last.
+        /// Start LSN of each epoch in the holder's WAL, ending with this epoch.
         lineage: Lineage,
     },
-    /// The barrier holds: open for writes. The older synchronous configurations end.
+    /// Opens the primary for writes once its barrier is acknowledged. The older synchronous
+    /// configurations end.
     Activate {
-        /// Which epoch.
         expect_epoch: Epoch,
-        /// In which life of the guard.
+        /// The holder's guard instance.
         guard: GuardId,
-        /// The configurations in force when the barrier was taken; the last is what it was
-        /// taken with.
+        /// Configurations in force when the barrier was written. The barrier used the last one.
         expect_syncs: Vec<SyncConfig>,
-        /// Start of the postmaster, in microseconds since 1970 by its own clock.
+        /// Postmaster start time, in microseconds since 1970 by its own clock.
         postmaster_start_us: i64,
     },
-    /// Puts a further synchronous configuration in force beside those that are.
+    /// Puts a new synchronous configuration in force alongside the current ones.
     BeginSyncChange {
-        /// Which epoch.
         expect_epoch: Epoch,
         /// The configurations that must be in force.
         expect_syncs: Vec<SyncConfig>,
-        /// The one to add.
         to: SyncConfig,
     },
-    /// The newest configuration is confirmed by a barrier: the others end.
+    /// Drops the older configurations once a barrier is acknowledged under the newest one.
     FinishSyncChange {
-        /// Which epoch.
         expect_epoch: Epoch,
         /// The configurations that must be in force.
         expect_syncs: Vec<SyncConfig>,
@@ -148,503 +123,357 @@ pub enum Change {
     StartSwitchover {
         /// The epoch that must be active.
         expect_epoch: Epoch,
-        /// To whom.
         target: MemberName,
-        /// Who asks.
+        /// The requester.
         by: String,
     },
-    /// Starts a failover by hand: closes the epoch where it is open.
+    /// Starts a manual failover. Closes the epoch if it is open.
     StartFailover {
         /// The highest granted epoch.
         expect_epoch: Epoch,
-        /// To whom; `None` for the best.
+        /// Member to promote; `None` for the best candidate.
         target: Option<MemberName>,
         /// Whether acknowledged commits may be lost.
         accept_data_loss: bool,
-        /// Who asks.
+        /// The requester.
         by: String,
     },
-    /// Starts a restart of one member or of many.
+    /// Starts a restart of one or more members.
     StartRestart {
         /// The epoch that must be active.
         expect_epoch: Epoch,
-        /// Of whom, and how.
         restart: Restart,
-        /// How long it may take, in milliseconds; 0 for the usual time.
+        /// Deadline in milliseconds; 0 for the default.
         deadline_ms: u64,
-        /// Who asks.
+        /// The requester.
         by: String,
     },
-    /// Makes a member's PostgreSQL read its configuration again.
+    /// Reloads the PostgreSQL configuration of a member.
     StartReload {
-        /// Which.
         member: MemberName,
-        /// Who asks.
+        /// The requester.
         by: String,
     },
-    /// Has a standby copied anew.
+    /// Re-clones a standby.
     StartReinitialise {
         /// The epoch that must be active.
         expect_epoch: Epoch,
-        /// Which.
         member: MemberName,
-        /// How long it may take, in milliseconds; 0 for the usual time.
+        /// Deadline in milliseconds; 0 for the default.
         deadline_ms: u64,
-        /// Who asks.
+        /// The requester.
         by: String,
     },
-    /// Has the cluster go on from data that was restored at a member. Since
-    /// [`crate::level::Level::SECOND`].
+    /// Continues the cluster from data that was restored on a member. Since
+    /// [`super::level::Level::SECOND`].
     StartRestore {
         /// The highest granted epoch.
         expect_epoch: Epoch,
-        /// Whose.
         member: MemberName,
-        /// Who asks.
+        /// The requester.
         by: String,
     },
-    /// Takes the next step of an operation.
-    StepOperation {
-        /// Its number.
-        operation: u64,
-        /// Which.
-        step: Step,
-    },
-    /// Has something begin later.
+    /// Advances an operation by one step.
+    StepOperation { operation: u64, step: Step },
+    /// Schedules an operation for a later time.
     Schedule {
-        /// When, by the leader's wall clock.
+        /// Start time, by the leader's wall clock.
         at: WallMillis,
-        /// What.
         what: Later,
-        /// Who asks.
+        /// The requester.
         by: String,
     },
-    /// Begins what was scheduled, under its number.
+    /// Starts a scheduled operation under its existing ID.
     StartScheduled {
-        /// Its number.
         operation: u64,
-        /// How it begins: a switchover or a restart.
+        /// The change that starts it: a switchover or a restart.
         change: Box<Change>,
     },
-    /// Calls an operation off that is scheduled, or that can be left at any time.
+    /// Cancels an operation that is scheduled or that can be safely interrupted.
     CancelOperation {
-        /// Its number.
         operation: u64,
-        /// Who asks.
+        /// The requester.
         by: String,
     },
-    /// From here on nothing happens by itself.
+    /// Pauses all automatic actions.
     Pause {
-        /// When it ends by itself, by the leader's wall clock; `None` for not.
+        /// When the pause expires, by the leader's wall clock; `None` for never.
         until: Option<WallMillis>,
-        /// Who asks.
+        /// The requester.
         by: String,
     },
     /// Ends the pause.
     Resume {
-        /// Only a pause that ends by itself then; `None` for any.
+        /// Resume only if the pause expires at this time; `None` for any pause.
         over: Option<WallMillis>,
-        /// Who asks.
+        /// The requester.
         by: String,
     },
-    /// Does what a request asks for, once: where it is made again it is answered as the first time.
-    /// Since [`crate::level::Level::SECOND`].
+    /// Applies a change at most once: a repeated request gets the first reply. Since
+    /// [`super::level::Level::SECOND`].
     Requested {
-        /// By what it is known.
+        /// Idempotency key of the request.
         token: Token,
-        /// What it asks for.
         change: Box<Change>,
     },
     /// Tells a sealed standby to fetch WAL from another. Needs `Level::THIRD`.
     CatchUp(CatchUp),
-    /// Notes how far the primary is, for `max_lag_bytes`.
+    /// Records the primary's LSN, for `max_lag_bytes`.
     NotePosition {
-        /// Which epoch.
         expect_epoch: Epoch,
-        /// The end of its flushed WAL.
+        /// End of the primary's flushed WAL.
         lsn: Lsn,
     },
-    /// Takes a member's alarms and notices into the history.
+    /// Records a member's alarms and notices in the event history.
     NoteHealth {
-        /// Whose.
         member: MemberName,
-        /// All of its alarms that hold now.
+        /// All of the member's current alarms.
         alarms: Vec<Alarm>,
-        /// Notices that may not be in the history yet; those that are there are left out.
+        /// Notices that may be new. Those already in the history are skipped.
         notices: Vec<Notice>,
-        /// Of which run of the agent; its number is that of the newest notice.
+        /// The agent's run and the number of its newest notice.
         upto: Sequence,
     },
-    /// Replaces the specification.
+    /// Replaces the cluster configuration.
     UpdateSpec {
         /// The revision that must be in force.
         expect_revision: u64,
-        /// All of the new one.
+        /// The complete new configuration.
         spec: ClusterSpec,
-        /// Who asks.
+        /// The requester.
         by: String,
     },
-    /// Goes back to what PostgreSQL last took, where it refuses the revision in force.
+    /// Reverts to the last settings that PostgreSQL accepted, after it rejected the current
+    /// revision.
     RollBackSpec {
-        /// The revision that must be in force, and is refused.
+        /// The rejected revision, which must be in force.
         expect_revision: u64,
-        /// The revision whose parameters and rules of access come back.
+        /// Revision whose parameters and access rules are restored.
         to: u64,
-        /// Whose PostgreSQL refused it.
+        /// Member whose PostgreSQL rejected the revision.
         member: MemberName,
-        /// The setting that PostgreSQL named; empty where it named none.
+        /// Setting named in PostgreSQL's error; empty if none.
         setting: String,
-        /// What it said.
+        /// PostgreSQL's error message.
         why: String,
     },
-    /// Takes over data that exists.
+    /// Adopts an existing data directory.
     Adopt(Adoption),
-    /// Changes who belongs to the cluster.
+    /// Changes the cluster's membership.
     Membership(MembershipChange),
-    /// Creates or removes the cluster by the operator's word.
+    /// Creates or removes the cluster at the operator's request.
     Clusters(ClustersChange),
-    /// Ends the operation under way.
-    FinishOperation {
-        /// Its number.
-        operation: u64,
-        /// How it ended.
-        outcome: Outcome,
-    },
+    /// Completes a running or scheduled operation.
+    FinishOperation { operation: u64, outcome: Outcome },
 }
 
-/// The grant of an epoch, with the evidence that it rests on: `apply` checks it again.
+/// Grant of an epoch, with the evidence that justifies it. `apply` checks the evidence again.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Grant {
-    /// The epoch that must be the highest granted, and closed.
+    /// Must be the highest granted epoch, and closed.
     pub expect_epoch: Epoch,
     /// The configurations that must be in force.
     pub expect_syncs: Vec<SyncConfig>,
-    /// To whom.
+    /// The grantee.
     pub member: MemberName,
-    /// In which life of its guard.
+    /// The guard instance that the grant is bound to.
     pub guard: GuardId,
-    /// Why the old holder is no danger any more.
+    /// Why the previous holder is no longer a risk.
     pub basis: Basis,
     /// The sealed members that were counted.
     pub evidence: Vec<Sealed>,
-    /// Other sealed members, with the epoch that each has promised: they decide nothing about data,
-    /// and say all the same that they stand by no older primary any more. See `domain::failsafe`.
+    /// Other sealed members, with the epoch that each has promised. They do not affect the choice
+    /// of data, but show that they no longer support an older primary. See `domain::failsafe`.
     #[serde(default)]
     pub witnesses: BTreeMap<MemberName, Epoch>,
     /// The synchronous configuration of the new epoch.
     pub sync: SyncConfig,
-    /// Overrides the read quorum, by this operation of the operator.
+    /// ID of the operation by which the operator overrides the read quorum.
     pub accept_data_loss: Option<u64>,
-    /// In asynchronous mode: the last known position of the primary, which the operator's
-    /// `max_lag_bytes` allows the member to be short of.
+    /// In asynchronous mode, the last known LSN of the primary. The grantee may lag behind it by up
+    /// to `max_lag_bytes`.
     #[serde(default)]
     pub within_lag_of: Option<Lsn>,
-    /// Members of the evidence whose data counts in no quorum: they prove nothing, and only the
-    /// operator's word that loss is accepted lets one of them lead.
+    /// Members in the evidence whose data counts in no quorum. They prove nothing, and can be
+    /// promoted only if the operator accepts data loss.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub uncounted: BTreeSet<MemberName>,
 }
 
-/// Why the holder of a closed epoch is no danger any more.
+/// Reason why the holder of a closed epoch is no longer a risk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Basis {
-    /// Its stop is proven and recorded.
+    /// The holder's stop is proven and recorded.
     Stopped,
-    /// Its lease has run out by the proposing leader's clock and ledger. Holds only for an entry of
-    /// that leader's own term: in a later one somebody else may have renewed it since.
+    /// The holder's lease has expired according to the proposing leader's clock and ledger. Valid
+    /// only for a Raft entry of that leader's term: in a later term, another leader may have
+    /// renewed the lease.
     Expired {
-        /// The Raft term of the leadership whose ledger says so.
+        /// Raft term of the leader that found the lease expired.
         term: u64,
     },
-    /// It may run on, and acknowledges no commit any more: of every synchronous configuration in
-    /// force so many standbys are sealed that the others cannot confirm one. Only where the
-    /// specification allows it, and since [`crate::level::Level::SECOND`].
+    /// The holder may still run but cannot acknowledge commits: in every synchronous configuration
+    /// in force, so many standbys are sealed that the rest cannot form a write quorum. Requires
+    /// early failover in the cluster configuration, and [`super::level::Level::SECOND`].
     Sealed,
 }
 
-/// What a command did.
+/// Result of applying a command.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Reply {
-    /// It changed nothing, because all is as it asks, or because the entry held no command.
+    /// Nothing changed: the state already matched, or the Raft entry held no command.
     #[default]
     Nothing,
-    /// It was applied.
     Applied {
-        /// The number of the operation that it started.
+        /// ID of the operation that the command started, if any.
         operation: Option<u64>,
     },
-    /// It was refused and changed nothing.
+    /// The command was rejected and changed nothing.
     Rejected(Rejection),
 }
 
-/// Why a command was refused. Each is a rule.
+/// Reason why a command was rejected. Each variant maps to a rule.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum Rejection {
-    /// No such cluster.
     #[error("there is no cluster named {cluster}")]
-    UnknownCluster {
-        /// The name.
-        cluster: ClusterName,
-    },
-    /// No such member.
+    UnknownCluster { cluster: ClusterName },
     #[error("there is no member named {member}; members are {known:?}")]
     UnknownMember {
-        /// The name.
         member: MemberName,
-        /// Those that there are.
+        /// The existing members.
         known: Vec<MemberName>,
     },
-    /// The member's name is taken by another node.
     #[error("member {member} belongs to node {owner}, not to {node}: give it another name")]
     MemberOfOtherNode {
-        /// The name.
         member: MemberName,
-        /// Whose it is.
         owner: NodeName,
-        /// Who asked.
+        /// The node that tried to register the member.
         node: NodeName,
     },
-    /// Two names that make one slot name, or two members at one address.
+    /// Two member names map to the same slot name, or two members have the same address.
     #[error("member {member} clashes with {other}: {what}")]
     MemberClash {
-        /// The new one.
+        /// The member that tried to register.
         member: MemberName,
-        /// The one that is there.
+        /// The existing member.
         other: MemberName,
-        /// What they share.
+        /// The attribute that they share.
         what: String,
     },
-    /// Data of another cluster.
+    /// The member has the data of another cluster.
     #[error(
         "member {member} holds data with system identifier {found}, and this cluster's is {expected}: \
          move that data directory away, or join the member to the cluster that it belongs to"
     )]
-    ForeignData {
-        /// Who.
-        member: MemberName,
-        /// What it holds.
-        found: SystemId,
-        /// What it should hold.
-        expected: SystemId,
-    },
-    /// Data exists, but the control plane does not know it.
+    ForeignData { member: MemberName, found: SystemId, expected: SystemId },
+    /// The member has data, but the control plane knows of no data for this cluster.
     #[error(
         "member {member} holds data with system identifier {found}, and this control plane has never \
          seen this cluster's data: it will not create a cluster beside it"
     )]
-    UnknownData {
-        /// Who.
-        member: MemberName,
-        /// What it holds.
-        found: SystemId,
-    },
-    /// The cluster is in another phase of its life.
+    UnknownData { member: MemberName, found: SystemId },
     #[error("the cluster is {phase}, so this does not apply")]
-    WrongPhase {
-        /// In which.
-        phase: String,
-    },
-    /// The epoch has moved on.
+    WrongPhase { phase: String },
     #[error("the command was meant for epoch {expected}, and the cluster is at epoch {actual}")]
-    StaleEpoch {
-        /// Meant for.
-        expected: Epoch,
-        /// Is.
-        actual: Epoch,
-    },
-    /// The epoch is closed.
+    StaleEpoch { expected: Epoch, actual: Epoch },
     #[error("epoch {epoch} is closed")]
-    EpochClosed {
-        /// Which.
-        epoch: Epoch,
-    },
-    /// The epoch is open.
+    EpochClosed { epoch: Epoch },
     #[error("epoch {epoch} is not closed: its holder may be writing")]
-    EpochOpen {
-        /// Which.
-        epoch: Epoch,
-    },
-    /// The holder's stop is not recorded.
+    EpochOpen { epoch: Epoch },
     #[error("the stop of epoch {epoch} is not proven")]
-    NotStopped {
-        /// Which.
-        epoch: Epoch,
-    },
-    /// Its peers may keep the holder's lease, and none of them is sealed.
+    NotStopped { epoch: Epoch },
+    /// Failsafe peers may be extending the holder's lease, and none of them is sealed.
     #[error(
         "epoch {epoch} may be kept by the promises of {}: one of them, or its holder, has to be sealed",
         MemberName::list(peers)
     )]
-    FailsafePeers {
-        /// Which.
-        epoch: Epoch,
-        /// Its peers.
-        peers: Vec<MemberName>,
-    },
-    /// The lease was judged by a leadership of the Raft group that is over.
+    FailsafePeers { epoch: Epoch, peers: Vec<MemberName> },
+    /// The lease expiry was determined in another Raft term.
     #[error("the lease of epoch {epoch} was judged by an older leadership of the control plane")]
-    OtherLeadership {
-        /// Which.
-        epoch: Epoch,
-    },
-    /// The member is never made primary.
+    OtherLeadership { epoch: Epoch },
     #[error("{member} is tagged nofailover: it is never made primary")]
-    Tagged {
-        /// Who.
-        member: MemberName,
-    },
-    /// Another life of the guard.
+    Tagged { member: MemberName },
+    /// The epoch was granted to a different guard instance.
     #[error("epoch {epoch} belongs to another life of the guard of {member}")]
-    OtherGuard {
-        /// Which.
-        epoch: Epoch,
-        /// Whose.
-        member: MemberName,
-    },
-    /// The leadership is at another stage.
+    OtherGuard { epoch: Epoch, member: MemberName },
     #[error("epoch {epoch} is {stage}, so this does not apply")]
-    WrongStage {
-        /// Which.
-        epoch: Epoch,
-        /// At which stage.
-        stage: String,
-    },
-    /// The synchronous configurations have changed.
+    WrongStage { epoch: Epoch, stage: String },
     #[error("the synchronous configurations in force have changed")]
     StaleSyncs,
-    /// A synchronous configuration that makes no sense.
+    /// The synchronous configuration is invalid.
     #[error("synchronous configuration {config}: {why}")]
-    BadSync {
-        /// Which.
-        config: String,
-        /// Why.
-        why: String,
-    },
-    /// A lineage that makes no sense.
+    BadSync { config: String, why: String },
+    /// The lineage is invalid.
     #[error("the lineage reported by {member} is refused: {why}")]
-    BadLineage {
-        /// By whom.
-        member: MemberName,
-        /// Why.
-        why: String,
-    },
+    BadLineage { member: MemberName, why: String },
     /// The evidence does not allow this grant.
     #[error("{0}")]
     Candidate(Refusal),
-    /// An operation is under way.
     #[error("operation {id} is under way; wait for it, or see `hactl history`")]
-    OperationUnderWay {
-        /// Its number.
-        id: u64,
-    },
-    /// No such operation is under way.
+    OperationUnderWay { id: u64 },
     #[error("operation {id} is not under way")]
-    NoSuchOperation {
-        /// Its number.
-        id: u64,
-    },
-    /// Nothing happens by itself now.
+    NoSuchOperation { id: u64 },
     #[error("the cluster is paused by {by}: nobody is promoted until `hactl resume`")]
-    Paused {
-        /// By whom.
-        by: String,
-    },
-    /// Nothing to resume.
+    Paused { by: String },
     #[error("the cluster is not paused")]
     NotPaused,
-    /// The member has a job already.
     #[error("{member} is busy with operation {id}; wait for it, or `hactl operation cancel {id}`")]
-    MemberBusy {
-        /// Who.
-        member: MemberName,
-        /// With which operation.
-        id: u64,
-    },
-    /// What is for standbys only.
+    MemberBusy { member: MemberName, id: u64 },
+    /// The operation applies only to standbys.
     #[error("{member} is the primary: switch over to another member first")]
-    IsPrimary {
-        /// Who.
-        member: MemberName,
-    },
-    /// It goes on to its end.
+    IsPrimary { member: MemberName },
+    /// The operation can no longer be canceled.
     #[error("operation {id} cannot be called off: it ends by itself, one way or the other")]
-    Irrevocable {
-        /// Its number.
-        id: u64,
-    },
-    /// The name of a request was that of another one.
+    Irrevocable { id: u64 },
     #[error("request_id {id:?} was given to another request: every request needs its own")]
-    OtherRequest {
-        /// The name.
-        id: String,
-    },
-    /// What cannot be scheduled.
+    OtherRequest { id: String },
     #[error("it cannot be scheduled: {why}")]
-    BadSchedule {
-        /// Why.
-        why: String,
-    },
-    /// The target is the primary.
+    BadSchedule { why: String },
     #[error("{member} is the primary already")]
-    AlreadyPrimary {
-        /// Who.
-        member: MemberName,
-    },
-    /// The primary cannot be tagged so.
+    AlreadyPrimary { member: MemberName },
+    /// The primary cannot be tagged `nofailover` or delayed.
     #[error(
         "{member} is the primary: switch over to another member before it is tagged nofailover or \
          delayed"
     )]
-    PrimaryTagged {
-        /// Who.
-        member: MemberName,
-    },
-    /// The next primary is not there yet, and it may be the one that has to be it.
+    PrimaryTagged { member: MemberName },
+    /// A change of primary is in progress, and the member may be the one that must be promoted.
     #[error(
         "{member} keeps its tags until there is a primary and no operation is under way: it may be \
          the one that has to be promoted"
     )]
-    TaggedInChange {
-        /// Who.
-        member: MemberName,
-    },
-    /// Without it no member would be left that may lead.
+    TaggedInChange { member: MemberName },
+    /// The tags would leave no promotable member.
     #[error(
         "{member} is the last member that may lead, and keeps its tags: nobody could be promoted \
          with nofailover or delay_ms on all of them; take these tags from another member first"
     )]
-    LastTagged {
-        /// Who.
-        member: MemberName,
-    },
-    /// The primary is alive.
+    LastTagged { member: MemberName },
     #[error(
         "{member} is a healthy primary: a failover is for a primary that is gone, use switchover instead"
     )]
-    PrimaryHealthy {
-        /// Who.
-        member: MemberName,
-    },
-    /// After a recovery of the control plane, before its state is proven to be the newest.
+    PrimaryHealthy { member: MemberName },
+    /// The control plane was recovered, and its state is not yet proven to be the latest.
     #[error(
         "the control plane was recovered, and its state may lack epochs that were granted: these \
          members have not said what they know: {}",
         MemberName::list(missing)
     )]
     Unverified {
-        /// Who has to be heard of.
+        /// Members that have yet to report.
         missing: Vec<MemberName>,
     },
-    /// The state may be old, and nobody has said that it names all members.
+    /// The recovered state may be stale, and the operator has not confirmed that it lists all
+    /// members.
     #[error(
         "the control plane was recovered from a state that may be old: a member that joined later may \
          be the only one with what was acknowledged, and nobody has said that there is none"
     )]
     MembersUnconfirmed,
-    /// The recovered state is of a time before the cluster had data.
+    /// The recovered state predates the cluster's data.
     #[error(
         "the recovered state is of a time before this cluster had data, and a member knows of \
          epoch {known}: take the data over as a new cluster"
@@ -653,55 +482,40 @@ pub enum Rejection {
         /// The highest epoch that a member knows.
         known: Epoch,
     },
-    /// A change of the nodes of the control plane.
+    /// A change of the control plane's nodes was rejected.
     #[error(transparent)]
     Nodes(NodesRejection),
-    /// A change of who may do what.
+    /// A change of access control was rejected.
     #[error(transparent)]
     Access(AccessRejection),
-    /// The specification has changed meanwhile.
+    /// The cluster configuration was changed concurrently.
     #[error(
         "the change was made for revision {expected} of the specification, and revision {actual} is \
          in force"
     )]
-    StaleRevision {
-        /// Made for.
-        expected: u64,
-        /// In force.
-        actual: u64,
-    },
-    /// A key that never changes.
+    StaleRevision { expected: u64, actual: u64 },
+    /// The option is immutable.
     #[error("{key} cannot be changed: {why}")]
-    SpecFixed {
-        /// Which.
-        key: String,
-        /// Why.
-        why: String,
-    },
-    /// A revision that is not kept.
+    SpecFixed { key: String, why: String },
+    /// The revision is not in the history.
     #[error("revision {revision} of the specification is not kept; kept are {kept:?}")]
     NoSuchRevision {
-        /// Which.
         revision: u64,
-        /// Those that are.
+        /// The revisions in the history.
         kept: Vec<u64>,
     },
-    /// A rule about the adoption of data.
+    /// An adoption was rejected.
     #[error(transparent)]
     Adoption(#[from] AdoptionRefusal),
-    /// A rule about members and clusters that come and go.
+    /// The creation or removal of a member or cluster was rejected.
     #[error(transparent)]
     Membership(#[from] MembershipRefusal),
-    /// The specification is not valid.
+    /// The cluster configuration is invalid.
     #[error("the specification is refused: {why}")]
-    BadSpec {
-        /// Why.
-        why: String,
-    },
+    BadSpec { why: String },
 }
 
 impl Rejection {
-    /// The rule that it is.
     pub fn rule(&self) -> Rule {
         match self {
             Rejection::UnknownCluster { .. } => rule!("cluster.exists"),

@@ -1,7 +1,7 @@
-//! A value that its copies have in common until one of them is changed.
+//! A copy-on-write wrapper around `Arc`.
 //!
-//! The state of the control plane is copied with each command, since readers keep the one from before. With
-//! this a copy costs what was changed, and not what there is.
+//! The control plane state is cloned for every command, because readers keep the previous version.
+//! With this wrapper, the cost of a clone depends on what changed, not on the size of the state.
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
@@ -9,12 +9,14 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Reads and writes as the value itself. The first change of a copy makes it a value of its own.
+/// Copy-on-write value that dereferences to `T`. The first mutation of a shared clone copies the
+/// value.
 #[derive(Default)]
 pub struct Common<T>(Arc<T>);
 
 impl<T> Common<T> {
-    /// Whether both are the same copy: then nothing was changed between them. Two that are not may be equal.
+    /// Whether both share one allocation, which means that neither was changed. Values that do not
+    /// share one may still be equal.
     pub fn is(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
@@ -89,7 +91,7 @@ mod tests {
         assert_eq!(bench.control.changed_since(&before), [&cluster()]);
         assert_eq!(before.changed_since(&before.clone()), [] as [&ClusterName; 0]);
         assert_eq!(before.changed_since(&ControlState::default()).len(), 101);
-        // Whoever reads the state from before sees nothing of it.
+        // Readers of the previous state do not see the change.
         assert_eq!(before.clusters[&cluster()], one);
 
         let text = serde_json::to_string(&bench.control).unwrap();

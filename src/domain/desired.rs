@@ -1,4 +1,4 @@
-//! What the agreed state asks of one member.
+//! Derives the desired state of one member from the replicated state.
 
 use quorate_types::{Epoch, GuardId, MemberName, NodeName, SystemId};
 
@@ -6,100 +6,97 @@ use crate::lineage::Lineage;
 use crate::state::{ClusterState, Phase, Stage};
 use crate::sync::SyncConfig;
 
-/// What one member has to be.
+/// Desired state of one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Desired {
-    /// It is not registered yet.
+    /// Register: the member is not known yet.
     Register,
-    /// It makes data that exists ready to be led.
+    /// Prepare an existing data directory for adoption.
     Adopt {
-        /// The system identifier.
         system_id: SystemId,
-        /// Its timeline, which nobody leads.
+        /// The data's timeline, an epoch without a holder.
         epoch: Epoch,
     },
-    /// It was removed, or its name belongs to another node: its PostgreSQL is stopped, and its data
-    /// kept.
+    /// Stop PostgreSQL and keep the data: the member was removed, or its name is bound to another
+    /// node.
     Removed,
-    /// Nothing, for now.
-    Wait {
-        /// Why.
-        why: &'static str,
-    },
-    /// It makes the data directory.
+    /// Do nothing for now.
+    Wait { why: &'static str },
+    /// Create the data directory.
     Bootstrap,
-    /// It takes no WAL of an epoch below `promise`.
+    /// Accept no WAL of an epoch below `promise`.
     Sealed {
         /// The epoch that will be granted next.
         promise: Epoch,
     },
-    /// It is primary, or on its way to be.
+    /// Be the primary, or become it.
     Primary(PrimaryDuty),
-    /// It follows a primary.
+    /// Run as a standby of the primary.
     Follow(FollowDuty),
 }
 
-/// What a primary has to do.
+/// Desired state of a primary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PrimaryDuty {
     /// The epoch granted.
     pub epoch: Epoch,
-    /// The life of the guard that it was granted to.
+    /// The guard instance that the epoch was granted to.
     pub guard: GuardId,
-    /// How far the control plane knows it to be.
+    /// Stage of the tenure as recorded by the control plane.
     pub stage: Stage,
-    /// All synchronous configurations in force; it runs with the last.
+    /// All synchronous configurations in force. The primary runs with the last one.
     pub syncs: Vec<SyncConfig>,
-    /// Set where it has to stop in order and leave the role to this member.
+    /// If set, the primary must shut down cleanly and hand its role to this member.
     pub handover: Option<MemberName>,
-    /// All other members: each has a slot.
+    /// All other members. Each has a replication slot.
     pub others: Vec<MemberName>,
-    /// Whether the operator's word gives it the epoch though its data counts in no quorum.
+    /// Whether the operator accepted granting the epoch although the member's data counts in no
+    /// quorum.
     pub waived: bool,
 }
 
-/// What a follower has to do.
+/// Desired state of a standby.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FollowDuty {
     /// The epoch to follow.
     pub epoch: Epoch,
-    /// Its primary.
+    /// The primary of that epoch.
     pub primary: MemberName,
     /// The primary's `host:port`.
     pub address: String,
-    /// Where each epoch of the primary's log begins.
+    /// Start LSN of each epoch in the primary's WAL.
     pub lineage: Lineage,
     /// Whether the primary is open for writes.
     pub active: bool,
-    /// Whether the primary waits for this member's confirmations.
+    /// Whether this member is a synchronous standby.
     pub counted: bool,
-    /// Whether it streams under its private name: see [`SyncConfig::private`].
+    /// Whether the member streams under its private name. See [`SyncConfig::private`].
     pub private: bool,
-    /// All other members: each has a slot.
+    /// All other members. Each has a replication slot.
     pub others: Vec<MemberName>,
-    /// Whom it streams from where it can, instead of the primary.
+    /// Cascading upstream to stream from instead of the primary, when possible.
     pub upstream: Option<Upstream>,
-    /// Standbys that it is copied from where it can be, instead of the primary.
+    /// Standbys to clone from instead of the primary, when possible.
     pub sources: Vec<Upstream>,
-    /// How late it applies WAL, in milliseconds; 0 for at once.
+    /// Replay delay in milliseconds; 0 for none.
     pub delay_ms: u64,
-    /// The life of its guard that is to end, since the operator wants a restart.
+    /// Guard instance that must exit because the operator requested a restart.
     pub restart: Option<GuardId>,
-    /// The operation by which its data is to be copied anew. Any copy does, whatever it was made
-    /// for.
+    /// ID of the operation that requests a re-clone. Any clone satisfies it, even one made for
+    /// another reason.
     pub copy_anew: Option<u64>,
-    /// Whether its data may be given up for that: nothing counts on it any more.
+    /// Whether the data may be discarded for the re-clone, because nothing depends on it anymore.
     pub expendable: bool,
 }
 
 impl FollowDuty {
-    /// The same without an upstream: everything is taken from the primary.
+    /// Returns a copy without the cascading upstream, so that the member streams from the primary.
     pub fn from_primary(&self) -> Self {
         Self { upstream: None, ..self.clone() }
     }
 
-    /// Whom WAL is taken from: the upstream where there is one, else the primary. With its
-    /// `host:port`.
+    /// Returns the name and `host:port` of the WAL source: the cascading upstream if set, otherwise
+    /// the primary.
     pub fn streams_from(&self) -> (&MemberName, &str) {
         match &self.upstream {
             Some(upstream) => (&upstream.member, &upstream.address),
@@ -108,18 +105,17 @@ impl FollowDuty {
     }
 }
 
-/// A standby that serves others.
+/// A standby that other members stream or clone from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Upstream {
-    /// Who.
     pub member: MemberName,
-    /// Its `host:port`.
+    /// `host:port` of its PostgreSQL.
     pub address: String,
 }
 
-/// The other node that the name of `member` is bound to, where it is. What runs under this name on
-/// `node` is not the member that the agreed state means: its data is another's, and whatever it
-/// confirmed would count for that one.
+/// Returns the node that `member` is bound to, if that is not `node`. An instance that runs under
+/// this name on `node` is then not the registered member: it has other data, and its
+/// acknowledgments would be credited to the real one.
 pub fn bound_elsewhere<'a>(
     state: &'a ClusterState,
     member: &MemberName,
@@ -128,7 +124,7 @@ pub fn bound_elsewhere<'a>(
     state.members.get(member).map(|m| &m.node).filter(|bound| *bound != node)
 }
 
-/// What `state` asks of what runs as `member` on `node`. This is what an agent obeys.
+/// Returns the desired state of the instance that runs as `member` on `node`. Agents act on this.
 pub fn desired_on(state: &ClusterState, member: &MemberName, node: &NodeName) -> Desired {
     match bound_elsewhere(state, member, node) {
         Some(_) => Desired::Removed,
@@ -136,7 +132,7 @@ pub fn desired_on(state: &ClusterState, member: &MemberName, node: &NodeName) ->
     }
 }
 
-/// What `state` asks of `member`, on the node that its name is bound to.
+/// Returns the desired state of `member` on the node that its name is bound to.
 pub fn desired(state: &ClusterState, member: &MemberName) -> Desired {
     if !state.members.contains_key(member) {
         return match state.removed.contains_key(member) {
@@ -185,7 +181,7 @@ pub fn desired(state: &ClusterState, member: &MemberName) -> Desired {
         });
     }
     match tenure.stage {
-        // Until it is promoted the granted member may only have WAL of older epochs to give.
+        // Until it is promoted, the grantee may have only WAL of older epochs to send.
         Stage::Granted => Desired::Sealed { promise: tenure.epoch },
         Stage::Promoted | Stage::Active { .. } => match state.members.get(&tenure.member) {
             Some(primary) => Desired::Follow(FollowDuty {
@@ -209,16 +205,16 @@ pub fn desired(state: &ClusterState, member: &MemberName) -> Desired {
     }
 }
 
-/// Whether nothing rests on the data of `member`: it was agreed to give it up, the primary is open
-/// for writes, and no synchronous configuration in force names the member.
+/// Whether the data of `member` may be discarded: its reinitialization has begun, another member is
+/// the active primary, and no synchronous configuration in force names it.
 fn expendable(state: &ClusterState, member: &MemberName) -> bool {
     state.is_given_up(member)
         && state.active_primary().is_some_and(|primary| primary != member)
         && state.syncs.iter().all(|config| !config.members.contains(member))
 }
 
-/// Whom `member` streams from instead of the primary. A chain that comes back to the member, or
-/// that begins at the primary, is none.
+/// Returns the cascading upstream of `member`. Returns `None` if that is the primary or if the
+/// `replicatefrom` chain has a cycle.
 fn upstream(state: &ClusterState, member: &MemberName, primary: &MemberName) -> Option<Upstream> {
     let next = |m: &MemberName| state.members.get(m)?.tags.replicatefrom.clone();
     let wanted = next(member).filter(|m| m != primary)?;

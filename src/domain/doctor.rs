@@ -1,20 +1,12 @@
-//! What is wrong with a live cluster, and what to do about it: the judgement behind `hactl doctor`.
+//! The checks behind `hactl doctor`: problems of a running cluster, each with a hint.
 //!
-//! Pure functions from the agreed state and what the leader has seen to findings. Each check has a
-//! stable name, looks at one thing, and is silent where that is well. They decide nothing: no step
-//! of the protocol rests on them.
+//! The checks are pure functions from the replicated state and the leader's observations to
+//! findings. Each has a stable name, examines one thing, and reports nothing if that is healthy. No
+//! step of the protocol depends on them.
 //!
-//! ```text
-//!   group     the controllers
-//!   cluster   a cluster as a whole
-//!   backup    whether it could be restored
-//!   failsafe  what a primary without controllers rests on
-//!   long      what must not last
-//!   member    each of its members
-//!   proxy     access rules that a proxy makes unsafe
-//!   alarm     what to do about each alarm
-//!   remedy    what to do about what PostgreSQL said
-//! ```
+//! The submodules check the controllers, the cluster as a whole, backups, failsafe, stalled
+//! changes, each member, and access rules that are unsafe with a proxy. Two more provide the hints
+//! for alarms and for PostgreSQL errors.
 
 mod alarm;
 mod backup;
@@ -39,35 +31,36 @@ pub use group::{Voter, group};
 pub use proxy::proxies;
 pub use remedy::remedy;
 
-/// How the problem of a member begins whose node's configuration is not the one agreed on.
+/// Prefix of the problem that a member reports if its node's configuration differs from the
+/// cluster's.
 pub const CONFIGURATION_DIFFERS: &str = "this node's configuration differs";
 
-/// How the problem of a member begins whose PostgreSQL ends again and again. Its reason follows.
+/// Prefix of the problem that a member reports if its PostgreSQL keeps exiting. The reason follows
+/// it.
 pub const HAS_ENDED: &str = "PostgreSQL has ended";
 
-/// How bad it is.
+/// Severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
-    /// It works, and would work less well, or not at all, if more went wrong.
+    /// The cluster works, but a further failure would degrade or stop it.
     Warning,
-    /// It does not work as it should.
+    /// The cluster does not work as it should.
     Problem,
 }
 
-/// One thing that is wrong.
+/// One finding of a check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Diagnosis {
-    /// The name of the check. It does not change between versions.
+    /// Name of the check, stable across versions.
     pub check: &'static str,
-    /// How bad it is.
     pub severity: Severity,
-    /// The member that it is about, where it is one.
+    /// The affected member, if any.
     pub member: Option<MemberName>,
-    /// The node that it is about, where it is one.
+    /// The affected node, if any.
     pub node: Option<String>,
-    /// What is wrong, for a person.
+    /// Human-readable description of the problem.
     pub what: String,
-    /// What to do about it, for a person.
+    /// Human-readable advice on how to fix it.
     pub todo: String,
 }
 
@@ -94,38 +87,37 @@ impl fmt::Display for Diagnosis {
     }
 }
 
-/// A cluster, as its leader knows it.
+/// Input of the checks: one cluster as the Raft leader sees it.
 #[derive(Debug, Clone, Copy)]
 pub struct Patient<'a> {
-    /// Its name.
     pub name: &'a ClusterName,
-    /// What was agreed on.
+    /// The replicated state.
     pub state: &'a ClusterState,
-    /// What its members report.
+    /// The members' latest reports.
     pub observations: &'a Observations,
-    /// Time since the leader acknowledged a renewal of the lease; `None` where it did not yet.
+    /// Time since the leader last renewed the lease; `None` if it has not yet.
     pub lease_age: Option<Duration>,
     /// The voters of the control plane.
     pub voters: &'a [Voter],
-    /// The leader's clock, by which the reports carry their time.
+    /// Current time on the leader's monotonic clock, which also timestamps the reports.
     pub now: BootTime,
-    /// The leader's wall clock at that time.
+    /// The same instant on the leader's wall clock.
     pub wall: WallMillis,
 }
 
 impl<'a> Patient<'a> {
-    /// What is the case now.
+    /// Returns the live status of the cluster.
     pub fn present(&self) -> Present<'a> {
         let Self { state, observations, lease_age, now, .. } = *self;
         Present { state, observations, lease_age, now }
     }
 
-    /// What a member reports, where that is new enough to count.
+    /// Returns a member's report, if it is recent enough.
     fn report_of(&self, member: &MemberName) -> Option<&'a Observed> {
         self.present().report_of(member)
     }
 
-    /// The member that is open for writes, as far as is known.
+    /// Returns the primary, if one is known to accept writes.
     fn primary(&self) -> Option<&'a MemberName> {
         self.present().primary().open()
     }
@@ -133,7 +125,7 @@ impl<'a> Patient<'a> {
 
 type Check = fn(&Patient<'_>, &mut Vec<Diagnosis>);
 
-/// The checks of a cluster, by what they look at. One may find things under several names.
+/// The checks of a cluster, grouped by subject. One function may report under several check names.
 const CHECKS: &[Check] = &[
     cluster::invariants,
     cluster::primary,
@@ -161,7 +153,7 @@ const CHECKS: &[Check] = &[
     alarm::commits,
 ];
 
-/// The names of everything that is looked at.
+/// Names of all checks.
 pub const NAMES: &[&str] = &[
     "control-plane.voters",
     "control-plane.hosts",
@@ -193,7 +185,7 @@ pub const NAMES: &[&str] = &[
     "member.alarm",
 ];
 
-/// Everything that is wrong with a cluster: the worst first, otherwise in the order of the checks.
+/// Runs all checks of a cluster. Returns the most severe findings first, otherwise in check order.
 pub fn cluster(patient: &Patient<'_>) -> Vec<Diagnosis> {
     let mut found = Vec::new();
     for check in CHECKS {
@@ -203,8 +195,8 @@ pub fn cluster(patient: &Patient<'_>) -> Vec<Diagnosis> {
     found
 }
 
-/// What is wrong with each member: the part that `hactl explain` tells as well. That commits wait
-/// is said of the cluster.
+/// Runs the per-member checks that `hactl explain` also shows. Waiting commits are left out,
+/// because they are reported for the cluster.
 pub fn members(patient: &Patient<'_>) -> Vec<Diagnosis> {
     const OF_MEMBERS: &[Check] =
         &[member::reports, member::follows, member::space, member::problems, alarm::alarms];

@@ -1,4 +1,4 @@
-//! What happened to a cluster, for operators: typed, ordered, kept in the replicated history.
+//! Cluster events: the typed, ordered history that is kept in the replicated state for operators.
 
 use quorate_types::{Epoch, Lsn, MemberName, NodeName, SystemId, WallMillis};
 use serde::{Deserialize, Serialize};
@@ -11,36 +11,35 @@ use crate::specification::SpecChange;
 use crate::state::{CloseReason, Operation, OperationKind, Outcome};
 use crate::sync::{SyncConfig, Uncovered};
 
-/// One change of state.
+/// One entry in a cluster's event history.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Event {
-    /// Number within the cluster, growing by one.
+    /// Sequence number within the cluster, incremented by one.
     pub id: u64,
-    /// When, by the proposer's wall clock: for people, nothing is decided by it.
+    /// Time by the proposer's wall clock. For display only; no decision depends on it.
     pub at: WallMillis,
     /// The cluster's highest granted epoch after the change.
     pub epoch: Epoch,
-    /// The operation that it is a step of, where one was under way.
+    /// ID of the operation that the event is a step of, if any.
     #[serde(default)]
     pub operation: Option<u64>,
-    /// Who asked for that operation; empty where there is none.
+    /// Requester of that operation; empty if there is none.
     #[serde(default)]
     pub by: String,
-    /// Who asked, as the node knows that took the call.
+    /// The caller, as identified by the node that received the API call.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub caller: Option<Caller>,
-    /// What.
     pub kind: EventKind,
 }
 
 impl Event {
-    /// An event that belongs to no operation.
+    /// Creates an event that belongs to no operation.
     pub fn new(id: u64, at: WallMillis, epoch: Epoch, kind: EventKind) -> Self {
         Self { id, at, epoch, operation: None, by: String::new(), caller: None, kind }
     }
 
-    /// The same as a step of that operation, where its kind can be one. A kind that names an
-    /// operation is a step of that and of no other.
+    /// Links the event to `operation` if its kind can be a step. An event that names an operation
+    /// is linked only to that one.
     pub fn within(mut self, operation: Option<&Operation>) -> Self {
         let (named, by) = self.kind.asked();
         let by = by.map(str::to_owned);
@@ -61,26 +60,26 @@ impl Event {
     }
 }
 
-/// What a grant without proof put at stake.
+/// The commits that a grant without proof put at risk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AtStake {
-    /// Who accepted it: who asked for the operation, or the cluster's `max_lag_bytes`.
+    /// Source of the acceptance: the operation's requester, or the cluster's `max_lag_bytes`.
     pub by: String,
-    /// The configurations whose acknowledged commits were not proven to be there.
+    /// Configurations whose acknowledged commits were not proven to be on the grantee.
     pub uncovered: Vec<Uncovered>,
-    /// The last known position of the primary, where it was known.
+    /// Last known LSN of the primary, if any.
     #[serde(default)]
     pub primary_end: Option<Lsn>,
 }
 
 impl EventKind {
-    /// Whether it is what a member says of itself, not what was decided.
+    /// Whether the event was reported by a member, as opposed to decided by the control plane.
     pub fn is_said(&self) -> bool {
         matches!(self, Self::AlarmRaised { .. } | Self::AlarmCleared { .. } | Self::Noticed { .. })
     }
 
-    /// Whether it is a step of the operation under way. What members say of themselves, and who
-    /// registers, happens beside it.
+    /// Whether the event counts as a step of a running operation. Member reports, registrations and
+    /// pauses do not.
     pub fn is_step(&self) -> bool {
         let beside = matches!(
             self,
@@ -93,7 +92,7 @@ impl EventKind {
         !beside && !self.is_said()
     }
 
-    /// The operation that it names itself, and who asked as far as it says.
+    /// Returns the operation ID and the requester that the event itself names, if any.
     fn asked(&self) -> (Option<u64>, Option<&str>) {
         match self {
             Self::OperationStarted { operation, by, .. } => (Some(*operation), Some(by)),
@@ -106,7 +105,7 @@ impl EventKind {
     }
 }
 
-/// What can happen to a cluster.
+/// Kinds of cluster events.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EventKind {
@@ -114,271 +113,198 @@ pub enum EventKind {
     ClusterCreated,
     /// A member registered for the first time.
     MemberRegistered {
-        /// Who.
         member: MemberName,
-        /// Where.
         node: NodeName,
-        /// Its PostgreSQL address.
+        /// Address of the member's PostgreSQL.
         address: String,
     },
-    /// Data that exists is to be taken over.
+    /// The adoption of an existing data directory started.
     AdoptionStarted {
-        /// Whose data is the primary's.
+        /// Member whose data becomes the primary's.
         member: MemberName,
-        /// Its system identifier.
         system_id: SystemId,
-        /// Its timeline.
+        /// The data's timeline.
         epoch: Epoch,
         /// Whether the operator named the member.
         named: bool,
-        /// Who asked.
+        /// The requester.
         by: String,
     },
-    /// Data that existed is the cluster's.
+    /// An existing data directory was adopted.
     Adopted {
-        /// Whose it was.
         member: MemberName,
-        /// Its system identifier.
         system_id: SystemId,
-        /// Its timeline.
+        /// The data's timeline.
         epoch: Epoch,
     },
     /// The operator created the cluster.
     ClusterDefined {
-        /// Who asked.
+        /// The requester.
         by: String,
     },
-    /// A member is to be removed.
+    /// The removal of a member started.
     MemberRemovalStarted {
-        /// Who.
         member: MemberName,
-        /// Who asked.
+        /// The requester.
         by: String,
     },
-    /// A member that was to be removed stays.
-    MemberRemovalAbandoned {
-        /// Who.
-        member: MemberName,
-        /// Why.
-        why: String,
-    },
+    /// The removal of a member was canceled.
+    MemberRemovalAbandoned { member: MemberName, why: String },
     /// A member was removed.
     MemberRemoved {
-        /// Who.
         member: MemberName,
-        /// Who asked.
+        /// The requester.
         by: String,
     },
     /// The name of a removed member may register again.
     MemberPermitted {
-        /// Who.
         member: MemberName,
-        /// Who asked.
+        /// The requester.
         by: String,
     },
     /// A member's address, priority or tag changed.
-    MemberChanged {
-        /// Who.
-        member: MemberName,
-    },
-    /// `initdb` was entrusted to a member.
-    BootstrapStarted {
-        /// To whom.
-        member: MemberName,
-    },
-    /// The data directory exists.
-    BootstrapFinished {
-        /// Who made it.
-        member: MemberName,
-        /// Its system identifier.
-        system_id: SystemId,
-    },
-    /// The member that was to run `initdb` could not, and another may be asked.
-    BootstrapAbandoned {
-        /// Who.
-        member: MemberName,
-        /// Why.
-        why: String,
-    },
-    /// An epoch ended.
+    MemberChanged { member: MemberName },
+    /// `initdb` was assigned to a member.
+    BootstrapStarted { member: MemberName },
+    /// The first data directory was created.
+    BootstrapFinished { member: MemberName, system_id: SystemId },
+    /// The member could not run `initdb`. Another may be chosen.
+    BootstrapAbandoned { member: MemberName, why: String },
+    /// An epoch was closed.
     EpochClosed {
-        /// Which.
         closed: Epoch,
-        /// Whose.
         member: MemberName,
-        /// Why.
         reason: CloseReason,
-        /// Whether its stop was proven then.
+        /// Whether the holder's stop was proven at that time.
         stopped: bool,
     },
     /// The holder of a closed epoch proved that it stopped.
-    StopProven {
-        /// Which epoch.
-        closed: Epoch,
-        /// Whose.
-        member: MemberName,
-    },
-    /// The control plane was recovered by hand as a new generation.
+    StopProven { closed: Epoch, member: MemberName },
+    /// The control plane was recovered manually as a new generation.
     ControlPlaneRecovered {
-        /// The new generation.
         generation: Generation,
-        /// From what.
+        /// Source of the recovered state.
         source: Source,
-        /// The controller that it began with.
+        /// First controller of the new generation.
         node: String,
-        /// Who did it.
+        /// The operator who ran the recovery.
         by: String,
-        /// Nodes that were stated to be off for ever.
+        /// Nodes that the operator declared permanently lost.
         lost: Vec<String>,
         /// Nodes whose store was retired.
         retired: Vec<String>,
-        /// Whether the state was proven to be the newest.
+        /// Whether the state was proven to be the latest.
         proven: bool,
-        /// Whether it was stated that its lists of members are complete.
+        /// Whether the operator confirmed that the member lists are complete.
         #[serde(default)]
         members_complete: bool,
     },
-    /// The epoch was raised above all that members know.
+    /// The epoch was raised above every epoch known to a member.
     EpochRaised {
-        /// From which.
+        /// The previous epoch.
         from: Epoch,
-        /// The highest that a member knows.
+        /// Highest epoch known to a member.
         known: Epoch,
-        /// Members that did not say.
+        /// Members that did not report.
         unheard: Vec<MemberName>,
     },
     /// A member was granted a new epoch.
     Granted {
-        /// Who.
         member: MemberName,
-        /// Its last WAL epoch at that time.
+        /// Epoch of the member's last WAL record at the grant.
         wal_epoch: Epoch,
-        /// Its last position at that time.
+        /// The member's last LSN at the grant.
         lsn: Lsn,
         /// Whether a proof was overridden by the operator: acknowledged commits may be lost.
         data_loss_accepted: bool,
-        /// What was not proven, and on whose word it was done nevertheless.
+        /// The unproven configurations, and who accepted the risk.
         #[serde(default)]
         at_stake: Option<AtStake>,
-        /// The synchronous configuration that came with it.
+        /// Synchronous configuration of the new epoch.
         sync: SyncConfig,
     },
     /// A member was promoted to the timeline of its epoch.
     Promoted {
-        /// Who.
         member: MemberName,
-        /// Where the timeline begins.
+        /// Start LSN of the timeline.
         start: Lsn,
     },
     /// A primary opened for writes.
-    Activated {
-        /// Who.
-        member: MemberName,
-    },
+    Activated { member: MemberName },
     /// A change of the synchronous configuration began: both are in force.
-    SyncChanging {
-        /// The new one.
-        to: SyncConfig,
-    },
+    SyncChanging { to: SyncConfig },
     /// A change of the synchronous configuration ended.
-    SyncChanged {
-        /// The one in force.
-        to: SyncConfig,
-    },
-    /// Something is wrong with a member.
-    AlarmRaised {
-        /// With whom.
-        member: MemberName,
-        /// What.
-        alarm: Alarm,
-    },
-    /// An alarm holds no more.
-    AlarmCleared {
-        /// Whose.
-        member: MemberName,
-        /// What kind.
-        code: AlarmCode,
-        /// What it was about.
-        subject: String,
-    },
-    /// Something happened to a member.
+    SyncChanged { to: SyncConfig },
+    /// An alarm was raised for a member.
+    AlarmRaised { member: MemberName, alarm: Alarm },
+    /// An alarm was cleared.
+    AlarmCleared { member: MemberName, code: AlarmCode, subject: String },
+    /// A member reported a notice.
     Noticed {
-        /// To whom.
         member: MemberName,
-        /// What.
         code: NoticeCode,
-        /// What, for a person.
+        /// Human-readable description.
         text: String,
     },
-    /// The specification was changed.
+    /// The cluster configuration was changed.
     SpecChanged {
-        /// Its new number.
+        /// The new revision.
         revision: u64,
-        /// Who asked.
+        /// The requester.
         by: String,
-        /// What changed, at most `CHANGES_MAX`.
+        /// The changes, at most `CHANGES_MAX`.
         changes: Vec<SpecChange>,
-        /// How many more changes there were.
+        /// Number of changes omitted from the list.
         #[serde(default)]
         more: u64,
     },
-    /// A specification that PostgreSQL refused was taken back.
+    /// A configuration that PostgreSQL rejected was rolled back.
     SpecRolledBack {
-        /// The new number.
+        /// The new revision.
         revision: u64,
-        /// The one that was refused.
+        /// The rejected revision.
         refused: u64,
-        /// The one whose parameters and rules are in force again.
+        /// Revision whose parameters and access rules are in force again.
         to: u64,
-        /// Whose PostgreSQL refused it.
+        /// Member whose PostgreSQL rejected the revision.
         member: MemberName,
-        /// The setting that it named; may be empty.
+        /// Setting named in PostgreSQL's error; may be empty.
         setting: String,
-        /// What it said.
+        /// PostgreSQL's error message.
         why: String,
-        /// What changed.
         changes: Vec<SpecChange>,
-        /// How many more changes there were.
+        /// Number of changes omitted from the list.
         #[serde(default)]
         more: u64,
     },
-    /// An operation began.
+    /// An operation started.
     OperationStarted {
-        /// Number.
         operation: u64,
-        /// What.
         kind: OperationKind,
-        /// Who asked.
+        /// The requester.
         by: String,
     },
-    /// The next step of a rolling restart: this member's turn.
+    /// A rolling restart advanced to the next member.
     OperationStep {
-        /// Number.
         operation: u64,
-        /// Whose turn it is.
         member: MemberName,
-        /// Who is primary after it, where it is the primary's turn.
+        /// The next primary, if the member is the current primary.
         target: Option<MemberName>,
     },
-    /// From here on nothing happens by itself.
+    /// Automatic actions were paused.
     Paused {
-        /// Who asked.
+        /// The requester.
         by: String,
-        /// When it ends by itself.
+        /// When the pause expires.
         until: Option<WallMillis>,
     },
-    /// What has to be done is done by itself again.
+    /// Automatic actions were resumed.
     Resumed {
-        /// Who asked; the name of who paused it, where the time was over.
+        /// The requester or, if the pause expired, the requester of the pause.
         by: String,
     },
-    /// An operation ended.
-    OperationFinished {
-        /// Number.
-        operation: u64,
-        /// How.
-        outcome: Outcome,
-    },
+    /// An operation finished.
+    OperationFinished { operation: u64, outcome: Outcome },
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
-//! Why the leader does what it does, for an operator: the judgement behind `hactl explain`.
+//! The logic behind `hactl explain`: why the leader acts or waits.
 //!
-//! The planner's reasons, joined with what the doctor finds about the members now, and each with what
-//! to do about it. Pure; nothing is decided by it.
+//! Combines the planner's findings with the doctor's current findings about members, and adds a
+//! hint to each. This module is pure and decides nothing.
 
 use std::collections::BTreeSet;
 
@@ -17,26 +17,25 @@ use crate::present::{Hearing, Primary};
 use crate::rule::Rule;
 use crate::state::Stage;
 
-/// How long ago a hook may have declined a promotion to be the reason why there is no primary, in
-/// milliseconds.
+/// Maximum age in milliseconds of a hook failure that is still shown as the reason for having no
+/// primary.
 const HOOK_MS: u64 = 60_000;
 
-/// One reason.
+/// One entry in the output of `hactl explain`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reason {
-    /// Its rule.
     pub rule: Rule,
-    /// What is the case, for a person.
+    /// Human-readable description.
     pub text: String,
-    /// What to do about it, for a person; empty where it passes.
+    /// Human-readable advice; empty if the condition resolves without action.
     pub todo: String,
-    /// The member that it is about, where it is one.
+    /// The affected member, if any.
     pub member: Option<MemberName>,
 }
 
-/// Everything that stands in the way of the next step, and what is wrong with members.
+/// Returns everything that blocks the next step, and the problems of members.
 pub fn explain(p: &Patient<'_>, findings: &[Finding]) -> Vec<Reason> {
-    // The planner takes a standby cluster for one that waits for an adoption.
+    // The planner treats a standby cluster as a cluster that awaits adoption.
     let is_standby = crate::standby::StandbyCluster::of(&p.present()).is_some();
     let mut reasons: Vec<Reason> = findings
         .iter()
@@ -86,8 +85,8 @@ pub fn explain(p: &Patient<'_>, findings: &[Finding]) -> Vec<Reason> {
     reasons
 }
 
-/// Whether it is about what is decided. What it says of members was true when the planner last
-/// looked, and is asked anew.
+/// Whether the finding is about a decision. The planner's findings about members may be stale, so
+/// they are recomputed.
 fn decided(finding: &Finding) -> bool {
     !matches!(
         finding,
@@ -107,7 +106,7 @@ fn of_member(found: Diagnosis) -> Reason {
     Reason { rule, text: found.what, todo: found.todo, member: found.member }
 }
 
-/// A program of the operator that keeps the cluster without a primary.
+/// Reports an operator's hook that declined a promotion and left the cluster without a primary.
 fn declined(p: &Patient<'_>) -> Option<Reason> {
     if p.present().primary() != Primary::None {
         return None;
@@ -126,7 +125,7 @@ fn declined(p: &Patient<'_>) -> Option<Reason> {
     })
 }
 
-/// Whom a promoted member waits for before it opens.
+/// Reports the standbys that a promoted member waits for before it opens for writes.
 fn unconfirmed(p: &Patient<'_>) -> Option<Reason> {
     let tenure = p.state.open_tenure().filter(|t| t.stage == Stage::Promoted)?;
     let config = p.state.current_sync().filter(|c| c.w > 0)?;
@@ -145,7 +144,7 @@ fn unconfirmed(p: &Patient<'_>) -> Option<Reason> {
     })
 }
 
-/// What to do about what the planner says.
+/// Returns the hint for a finding of the planner.
 fn todo(p: &Patient<'_>, finding: &Finding) -> String {
     let (refusal, sealed) = match finding {
         Finding::AwaitingCandidates { refusal, sealed } => (refusal, sealed.as_slice()),
@@ -163,7 +162,7 @@ fn todo(p: &Patient<'_>, finding: &Finding) -> String {
         }
         _ => return finding.todo().to_owned(),
     };
-    // The last primary has everything.
+    // The last primary has all acknowledged commits.
     missing.extend(p.state.tenure.as_ref().map(|t| &t.member));
     missing.retain(|m| !sealed.contains(m) && p.state.members.contains_key(*m));
     match missing.is_empty() {
@@ -172,11 +171,11 @@ fn todo(p: &Patient<'_>, finding: &Finding) -> String {
     }
 }
 
-/// What to do about members that a takeover waits for.
+/// Returns the hint for members that a failover waits for.
 ///
-/// As long as one of them answers nothing is lost, and nobody is told how to lose it: it starts,
-/// replays, or says what keeps it from that. Only where all of them are silent, or have lost their
-/// data, is there anything to give up.
+/// While one of them responds, nothing is lost yet and accepting data loss is never suggested: that
+/// member is starting, replaying, or reporting what blocks it. It is suggested only if all of them
+/// are unreachable or have lost their data.
 fn missed(p: &Patient<'_>, missing: BTreeSet<&MemberName>) -> String {
     let present = p.present();
     let (mut waits, mut ill, mut gone) = (Vec::new(), Vec::new(), Vec::new());
@@ -224,8 +223,8 @@ fn missed(p: &Patient<'_>, missing: BTreeSet<&MemberName>) -> String {
     out.join("; ")
 }
 
-/// What a member says that does not pass, with what to do about it where that is known. A seal that
-/// takes its time is none of it.
+/// Returns a persistent error that a member reports, with its hint if one is known. A slow seal is
+/// not such an error.
 fn keeps_from_running(report: &Report) -> Option<(&str, Option<&'static str>)> {
     let alarms = report.alarms.iter().map(|a| &a.text);
     let said: Vec<&str> = report.problems.iter().chain(alarms).map(String::as_str).collect();
@@ -234,8 +233,8 @@ fn keeps_from_running(report: &Report) -> Option<(&str, Option<&'static str>)> {
     known.or_else(ended)
 }
 
-/// What a failover without the missing members would lose, as far as anybody knows; `None` where
-/// nobody is left to be promoted.
+/// Describes what a failover without the missing members would lose, as far as is known. Returns
+/// `None` if no member is left to promote.
 fn at_stake(p: &Patient<'_>) -> Option<String> {
     let end = |member: &MemberName| match &p.present().report_of(member)?.report.condition {
         Condition::Standby(view) => Some((view.wal_epoch, view.flushed.max(view.replay))),

@@ -1,11 +1,12 @@
-//! Failsafe: how a primary goes on while no controller answers.
+//! Failsafe mode: how a primary keeps running while no controller responds.
 //!
-//! A primary whose renewals nobody acknowledges asks *every* peer of its epoch to take no part in a
-//! grant for the length of a lease. Only where all of them promise, the lease runs on; and an epoch
-//! that may have run on like this is followed by another, without a proven stop, only on the word of
-//! a sealed peer whose promise has lapsed. `docs/leases.md` has the proof.
+//! A primary whose lease renewals go unanswered asks *every* peer of its epoch to abstain from any
+//! grant for the length of a lease. The lease is extended only if all of them promise. An epoch
+//! that may have been extended this way is succeeded, without a proven stop, only once a sealed
+//! peer shows that its promise has lapsed. `docs/leases.md` has the proof.
 //!
-//! It is for silence only: a controller that refuses ends it, and it never begins an epoch.
+//! Failsafe applies only to unreachable controllers. A controller that refuses a renewal ends it,
+//! and it never starts an epoch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,99 +19,83 @@ use crate::mutant::{self, Mutant};
 use crate::observation::Sealed;
 use crate::state::{ClusterState, Stage, Tenure};
 
-/// Pause after a round of questions that had no success.
+/// Delay after a failed round of promise requests.
 pub const RETRY: Duration = Duration::from_millis(200);
-/// Longest lease that a peer promises to stand back for, in milliseconds: one day.
+/// Maximum lease TTL for which a peer promises to abstain, in milliseconds: one day.
 pub const TTL_MS_MAX: u64 = 86_400_000;
-/// Greatest bound on the error of a clock that a peer believes, in parts per million.
+/// Exclusive upper limit on the clock error that a peer accepts, in parts per million.
 const CLOCK_ERROR_PPM_MAX: u64 = 500_000;
 
-/// What a primary asks each of its peers: to take no part in a grant for `ttl_ms`.
+/// A primary's request to each peer: abstain from any grant for `ttl_ms`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Question {
-    /// Which cluster.
     pub cluster: ClusterName,
-    /// Who is asked.
+    /// The member that is asked.
     pub peer: MemberName,
-    /// Who asks.
+    /// The requesting primary.
     pub holder: MemberName,
-    /// In which epoch it is primary.
+    /// The primary's epoch.
     pub epoch: Epoch,
-    /// In which life of its guard.
+    /// The primary's guard instance.
     pub guard: GuardId,
-    /// How long its lease is to run from before it asked, in milliseconds of its own clock.
+    /// Lease TTL in milliseconds on the primary's clock, counted from before the request was sent.
     pub ttl_ms: u64,
-    /// The agreed bound on the error of a clock's rate, in parts per million.
+    /// The configured bound on clock rate error, in parts per million.
     pub clock_error_ppm: u64,
-    /// How far the holder has come, as far as it knows. No controller hears that meanwhile, and
-    /// `max_lag_bytes` is measured from it.
+    /// The primary's latest known LSN. No controller learns it during failsafe, and `max_lag_bytes`
+    /// is measured from it.
     #[serde(default)]
     pub end: Option<Lsn>,
 }
 
 impl Question {
-    /// How long the peer stands back by its own clock: longer than the lease by any other.
+    /// Returns how long the peer abstains by its own clock. This outlasts the lease on any other
+    /// clock.
     pub fn window(&self) -> Duration {
         let (ttl_ms, clock_error_ppm) = (self.ttl_ms, self.clock_error_ppm);
         Timing { ttl_ms, clock_error_ppm, ..Timing::default() }.takeover_wait()
     }
 }
 
-/// Why a peer does not promise.
+/// Reason why a peer refuses to promise.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum Denial {
-    /// Nobody of that name is here, or it does not know itself yet.
+    /// This node has no such member, or the member is still starting.
     #[error("{peer} is not here, or is only starting")]
-    NotHere {
-        /// Who was asked.
-        peer: MemberName,
-    },
-    /// It has promised a later epoch to the control plane.
+    NotHere { peer: MemberName },
+    /// The peer has promised a later epoch to the control plane.
     #[error("it has promised epoch {promised}")]
-    Promised {
-        /// Which.
-        promised: Epoch,
-    },
-    /// It is a primary, or on its way to be.
+    Promised { promised: Epoch },
+    /// The peer is a primary or is becoming one.
     #[error("it is primary itself")]
     Leads,
-    /// The epoch is over, as far as it knows.
+    /// The peer knows that the epoch is closed.
     #[error("epoch {epoch} is closed")]
-    Closed {
-        /// Which.
-        epoch: Epoch,
-    },
-    /// The epoch is not the one that it knows of, or not the asker's.
+    Closed { epoch: Epoch },
+    /// The epoch, holder or guard differs from the tenure that the peer knows.
     #[error("it knows of epoch {known}, and not of this holder's")]
     Another {
-        /// The highest that it knows of.
+        /// Highest epoch known to the peer.
         known: Epoch,
     },
-    /// It was started anew, knows of no agreed state yet, and has not followed this epoch.
+    /// The peer was restarted, has no replicated state yet, and has not followed this epoch.
     #[error("it knows nothing of epoch {epoch}")]
-    Unknown {
-        /// Which.
-        epoch: Epoch,
-    },
-    /// The times make no sense.
+    Unknown { epoch: Epoch },
+    /// The TTL or the clock error is out of range.
     #[error("a lease of {ttl_ms} ms by clocks of {clock_error_ppm} ppm is not promised")]
-    BadTimes {
-        /// The length of the lease.
-        ttl_ms: u64,
-        /// The bound on the error of clocks.
-        clock_error_ppm: u64,
-    },
+    BadTimes { ttl_ms: u64, clock_error_ppm: u64 },
 }
 
-/// Whether a peer promises. `promised` is the epoch that it has durably promised, `leads` whether
-/// it is primary of anything of the cluster, `state` the newest that it knows; `None` after a start.
+/// Decides whether a peer promises. `promised` is the epoch that it has durably promised, and
+/// `is_primary` whether it is primary in any epoch of the cluster. `state` is the latest state that
+/// it knows; `None` after a restart.
 ///
-/// Only the first is what safety rests on, with [`Abstention`]: the rest keeps a peer from helping
-/// one that is known to be over.
+/// Safety depends only on the check of `promised`, together with [`Abstention`]. The other checks
+/// keep a peer from helping a primary whose epoch is known to be over.
 ///
 /// # Errors
-/// Why not.
+/// Returns the reason for the refusal.
 pub fn judge(
     question: &Question,
     promised: Epoch,
@@ -129,7 +114,7 @@ pub fn judge(
         return Err(Denial::BadTimes { ttl_ms, clock_error_ppm });
     }
     let Some(state) = state else {
-        // Whoever follows an epoch has promised it: a record that was lost has not.
+        // A standby has promised the epoch that it follows, unless its record was lost.
         return if promised == epoch { Ok(()) } else { Err(Denial::Unknown { epoch }) };
     };
     let tenure = state
@@ -143,8 +128,8 @@ pub fn judge(
     }
 }
 
-/// For how long a member takes no part in a grant: it neither says where its log ends nor accepts
-/// an epoch. Kept in memory only; who starts anew stands back as if it had just promised.
+/// Period during which a member takes no part in a grant: it neither reports the end of its WAL nor
+/// accepts an epoch. Kept only in memory, so a restarted agent abstains as if it had just promised.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Abstention {
     started: BootTime,
@@ -152,18 +137,18 @@ pub struct Abstention {
 }
 
 impl Abstention {
-    /// Of an agent that started at `started`, and has promised nothing since.
+    /// Creates the abstention of an agent that started at `started` and has promised nothing since.
     pub fn new(started: BootTime) -> Self {
         Self { started, until: BootTime::default() }
     }
 
-    /// Promises. `now` is read after the question arrived.
+    /// Records a promise. `now` must be read after the request arrived.
     pub fn promise(&mut self, question: &Question, now: BootTime) {
         self.until = self.until.max(now.plus(question.window()));
     }
 
-    /// Until when it takes no part, by the newest agreed state that it knows. Where it knows none,
-    /// it cannot know that nothing was promised before it was started.
+    /// Returns the end of the abstention, given the latest known replicated state. Without a state,
+    /// the member abstains indefinitely: it cannot rule out a promise from before its restart.
     pub fn until(&self, state: Option<&ClusterState>) -> BootTime {
         let failsafe = |state: &ClusterState| state.tenure.as_ref().is_some_and(|t| t.failsafe);
         match state {
@@ -177,8 +162,8 @@ impl Abstention {
     }
 }
 
-/// The leadership that `member` may keep by its peers' promises, by the newest agreed state that it
-/// knows: its own, open, active, and granted with failsafe.
+/// Returns the tenure that `member` may extend through its peers' promises, given the latest state
+/// that it knows. The tenure must be its own, open, active, and granted with failsafe.
 pub fn keepable<'a>(
     state: &'a ClusterState,
     member: &MemberName,
@@ -195,9 +180,9 @@ pub fn keepable<'a>(
     })
 }
 
-/// When a holder asks its peers for the first time, or again: once half of a lease has passed
-/// without an acknowledgement, which an election of the control plane does not take; and as often
-/// as leases are renewed while the peers keep it.
+/// Returns when the holder next asks its peers. The first round starts after half a lease without a
+/// renewal, which is longer than a Raft election takes. While the peers extend the lease, rounds
+/// follow at the renewal interval.
 pub fn due(lease: &HolderLease, kept: bool, timing: &Timing) -> BootTime {
     let after = match kept {
         true => timing.renew(),
@@ -206,25 +191,26 @@ pub fn due(lease: &HolderLease, kept: bool, timing: &Timing) -> BootTime {
     lease.sent(timing).plus(after)
 }
 
-/// Members that are sealed, with the epoch that each has promised.
+/// Sealed members, with the epoch that each has promised.
 pub type Witnesses = BTreeMap<MemberName, Epoch>;
 
-/// What sealed members say, all of them: those whose data counts in a takeover, and those whose does
-/// not, since they may not lead or are a copy that is not proven.
+/// Merges the promises of all sealed members: those whose data counts in a failover, and those
+/// whose data does not because they are not promotable or are an unproven clone.
 pub fn heard(evidence: &[Sealed], witnesses: &Witnesses) -> Witnesses {
     let mut all = witnesses.clone();
     all.extend(evidence.iter().map(|s| (s.member.clone(), s.promised)));
     all
 }
 
-/// Whether these members show that no promise of a peer can keep the holder of a closed epoch: a
-/// promise binds every peer, so one whose promise has lapsed, and which will not promise again, is
-/// enough. The holder itself knows best that it has ended.
+/// Whether these members show that failsafe promises can no longer extend the lease of a closed
+/// epoch. An extension needs every peer, so one peer whose promise has lapsed and that will not
+/// promise again is enough. So is the seal of the holder itself.
 pub fn is_lapsed(state: &ClusterState, tenure: &Tenure, heard: &Witnesses) -> bool {
     if !tenure.failsafe {
         return true;
     }
-    // After a recovery by hand the operator's word that they are gone for ever is all there may be.
+    // After a manual recovery, the only evidence may be the operator's statement that they are all
+    // permanently lost.
     let lost = |m: &MemberName| state.verify.as_ref().is_some_and(|v| v.lost.contains(m));
     let asked = |m: &MemberName| {
         tenure.peers.contains(m) || *m == tenure.member || mutant::without(Mutant::AnyMemberIsPeer)
@@ -233,18 +219,19 @@ pub fn is_lapsed(state: &ClusterState, tenure: &Tenure, heard: &Witnesses) -> bo
         || tenure.peers.iter().chain([&tenure.member]).all(lost)
 }
 
-/// Whether nobody but the holder of this epoch could say any more that its peers let it go, once
-/// these members are gone: if it were then lost for good, nobody could ever follow it.
+/// Whether removing these members leaves no peer that could confirm that the promises have lapsed.
+/// No failover would then be possible after a permanent loss of the holder.
 pub fn leaves_no_peer(tenure: &Tenure, gone: &BTreeSet<&MemberName>) -> bool {
     tenure.failsafe && tenure.peers.iter().all(|peer| gone.contains(peer))
 }
 
-/// The state may be old: a later epoch than its own may have been granted, with failsafe, and run on
-/// by its peers. Whoever was a peer of this one is a peer of that one too, or its holder.
+/// Marks the tenure as failsafe because the state may be stale. A later epoch may have been granted
+/// with failsafe and extended by its peers. Every peer of this epoch is also a peer of that one, or
+/// its holder.
 pub fn doubt(state: &mut ClusterState) {
     let Some(tenure) = &mut state.tenure else { return };
     if tenure.peers.is_empty() {
-        // Nobody knew of peers then.
+        // The state predates the recording of peers.
         tenure.peers = state.members.keys().filter(|m| **m != tenure.member).cloned().collect();
     }
     tenure.failsafe = true;

@@ -1,5 +1,5 @@
-//! What the tests of the domain share: names, states in their usual shapes, and a bench that
-//! checks every invariant after every command.
+//! Shared fixtures of the domain tests: names, typical states, and a harness that checks every
+//! invariant after every command.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,14 +24,14 @@ use crate::plan::{Plan, plan};
 use crate::state::{CloseReason, ClusterSpec, ClusterState, ControlState, SynchronousMode, Tags};
 use crate::sync::SyncConfig;
 
-/// The system identifier of every cluster here.
+/// System identifier of every test cluster.
 pub const SYSTEM: SystemId = SystemId(7_000_000_000_000_000_001);
-/// Wall clock of every command, unless a test says otherwise.
+/// Default wall-clock time of commands.
 pub const WALL: WallMillis = WallMillis(1_700_000_000_000);
-/// The Raft term of every entry and ledger, unless a test says otherwise.
+/// Default Raft term of entries and ledgers.
 pub const TERM: u64 = 4;
 
-/// Longer than the window that a new leader waits, in milliseconds.
+/// A time in milliseconds that exceeds the initial wait of a new leader.
 pub const QUIET_MS: u64 = 4_000;
 
 pub fn cluster() -> ClusterName {
@@ -54,7 +54,7 @@ pub fn names(list: &str) -> BTreeSet<MemberName> {
     list.split_whitespace().map(m).collect()
 }
 
-/// `ANY w (list)` of an epoch, without a number.
+/// Builds `ANY w (list)` for an epoch, with sequence number 0.
 pub fn any(epoch: u64, w: u32, list: &str) -> SyncConfig {
     SyncConfig {
         epoch: Epoch(epoch),
@@ -66,7 +66,7 @@ pub fn any(epoch: u64, w: u32, list: &str) -> SyncConfig {
     }
 }
 
-/// The same configurations without their numbers.
+/// Returns the configurations with their sequence numbers set to 0.
 pub fn plain(syncs: &[SyncConfig]) -> Vec<SyncConfig> {
     syncs.iter().map(|c| SyncConfig { seq: 0, ..c.clone() }).collect()
 }
@@ -91,7 +91,8 @@ pub fn sealed(name: &str, promised: u64, wal_epoch: u64, lsn: u64) -> Sealed {
     }
 }
 
-/// The same, of a member that held `held` as primary and is untouched since.
+/// Evidence of a sealed member that was primary in epoch `held` and has not been rewound or
+/// re-cloned since.
 pub fn holder(name: &str, promised: u64, wal_epoch: u64, lsn: u64, held: u64) -> Sealed {
     Sealed { held: Epoch(held), ..sealed(name, promised, wal_epoch, lsn) }
 }
@@ -186,8 +187,8 @@ pub fn primary(
     report(name, Condition::Primary(view))
 }
 
-/// One cluster named `main`. Every command is checked against every invariant, and a rejected one
-/// must leave the state as it was, byte for byte.
+/// Test harness with one cluster named `main`. Every command is checked against every invariant,
+/// and a rejected one must leave the state unchanged, byte for byte.
 #[derive(Debug, Clone)]
 pub struct Bench {
     pub control: ControlState,
@@ -212,7 +213,7 @@ impl Bench {
         bench
     }
 
-    /// The first of `list` has made the data: epoch 1, closed.
+    /// The first member of `list` has run `initdb`. Epoch 1 is closed.
     pub fn initial(list: &str, mode: SynchronousMode, w: u32) -> Self {
         let mut bench = Self::registered(list, mode, w);
         let first = m(list.split_whitespace().next().unwrap());
@@ -288,7 +289,7 @@ pub fn register(name: &str, node: &str, system_id: Option<SystemId>) -> Change {
     }
 }
 
-/// A registration with the tag that keeps a member from every quorum.
+/// Builds a registration with the `nofailover` tag, which keeps a member out of every quorum.
 pub fn tagged(name: &str) -> Change {
     let mut change = register(name, &format!("node-{name}"), None);
     if let Change::RegisterMember { tags, .. } = &mut change {
@@ -297,7 +298,7 @@ pub fn tagged(name: &str) -> Change {
     change
 }
 
-/// To follow `b`, which is active in this epoch.
+/// Builds the duty of a standby of `b`, the active primary of `epoch`.
 pub fn follow_duty(epoch: u64) -> FollowDuty {
     FollowDuty {
         epoch: Epoch(epoch),
@@ -317,12 +318,12 @@ pub fn follow_duty(epoch: u64) -> FollowDuty {
     }
 }
 
-/// The configuration with the number that is due.
+/// Gives the configuration the next sequence number.
 pub fn numbered(bench: &Bench, config: SyncConfig) -> SyncConfig {
     SyncConfig { seq: bench.state().next_sync, ..config }
 }
 
-/// A grant on what the state says now.
+/// Builds a grant that matches the current state.
 pub fn grant(bench: &Bench, to: &str, evidence: Vec<Sealed>, sync: SyncConfig) -> Change {
     let state = bench.state();
     let stopped = state.tenure.as_ref().is_some_and(|t| t.stopped);
@@ -351,7 +352,7 @@ pub fn promotion(bench: &Bench, start: u64) -> Change {
     }
 }
 
-/// The holder's activation with all that is in force.
+/// Builds the holder's activation for the configurations in force.
 pub fn activation(bench: &Bench) -> Change {
     let state = bench.state();
     Change::Activate {
@@ -362,7 +363,7 @@ pub fn activation(bench: &Bench) -> Change {
     }
 }
 
-/// A leader's view of the bench: what it has observed, its ledger, and its clock.
+/// A simulated Raft leader: its observations, its lease ledger and its clock.
 #[derive(Debug, Clone)]
 pub struct Leader {
     pub observed: Observations,
@@ -372,7 +373,7 @@ pub struct Leader {
 }
 
 impl Leader {
-    /// Elected an hour after boot, with nothing observed.
+    /// Creates a leader that was elected an hour after boot and has observed nothing.
     pub fn new() -> Self {
         let now = at_ms(3_600_000);
         Self {

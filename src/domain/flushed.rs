@@ -29,7 +29,8 @@ pub fn record_end(flushed: Lsn) -> Option<Lsn> {
     (flushed.0 % PAGE_BYTES > PAGE_HEADER_BYTES_MAX).then_some(flushed)
 }
 
-/// The LSN that a server with these positions must be able to replay to after a crash.
+/// Returns the LSN that a server with these flush and replay LSNs must be able to replay to after a
+/// crash.
 pub fn replayable(flushed: Lsn, replayed: Lsn) -> Lsn {
     record_end(flushed).map_or(replayed, |end| end.max(replayed))
 }
@@ -48,7 +49,7 @@ pub struct FlushMarks {
 }
 
 impl FlushMarks {
-    /// The highest position that `member` is known to have flushed.
+    /// Returns the highest LSN that `member` is known to have flushed.
     pub fn of(&self, member: &MemberName) -> Option<Reached> {
         self.marks.get(member).copied()
     }
@@ -58,7 +59,7 @@ impl FlushMarks {
         self.of(&sealed.member).filter(|mark| has_regressed(*mark, sealed.wal_epoch, sealed.lsn))
     }
 
-    /// Follows the agreed state, and drops the marks that no longer apply.
+    /// Updates from the replicated state and drops the marks that no longer apply.
     pub fn note_state(&mut self, state: &ClusterState, level: Level) {
         // Below this level an operator could not fail over to a member that does not count.
         let applies = state.phase == Phase::Running && level >= Level::SECOND;
@@ -73,7 +74,7 @@ impl FlushMarks {
         });
     }
 
-    /// Raises the marks by a report of `member`.
+    /// Raises the marks from a report of `member`.
     pub fn note_report(&mut self, member: &MemberName, condition: &Condition) {
         match condition {
             Condition::Standby(view) => {

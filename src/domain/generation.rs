@@ -1,41 +1,41 @@
 //! The generation of a control plane.
 //!
-//! It grows by one when a group of controllers is replaced by hand, because its majority is lost.
-//! Whoever has heard of a generation never again obeys a lower one: see `docs/leases.md`.
+//! The generation is incremented when a group of controllers that lost its majority is replaced
+//! manually. A node that has seen a generation never obeys a lower one again. See `docs/leases.md`.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Number of a group of controllers among those that ever served under one name.
+/// Sequence number of a controller group among all that have served under one control plane name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Generation(pub u64);
 
 impl Generation {
-    /// Of a store that has not joined a group yet, and of an agent that has obeyed nobody.
+    /// Generation of a store that has not joined a group, or of an agent that has not yet followed
+    /// a control plane.
     pub const NONE: Generation = Generation(0);
-    /// Of a group that founded itself.
+    /// Generation of a newly bootstrapped group.
     pub const FIRST: Generation = Generation(1);
 
-    /// The one after it.
     pub fn next(self) -> Generation {
         Generation(self.0.saturating_add(1))
     }
 
-    /// What a group that says none is of: one that was founded before there were generations.
+    /// Maps no generation to the first. A group without one was founded before generations existed.
     pub fn or_first(self) -> Generation {
         self.max(Generation::FIRST)
     }
 
-    /// [`Generation::NONE`], for records that begin with nothing.
+    /// Returns [`Generation::NONE`], as the default of fields that start empty.
     pub fn none() -> Generation {
         Generation::NONE
     }
 }
 
 impl Default for Generation {
-    /// What a message or a store without a generation is of: there was none but the first.
+    /// A message or store without a generation predates generations, so it belongs to the first.
     fn default() -> Self {
         Generation::FIRST
     }

@@ -1,13 +1,7 @@
-//! A cluster at a glance: one sentence in plain words, how urgent it is, its last changes of primary, and
-//! what each member is to be.
+//! One-line summary of a cluster, with its urgency, its fault tolerance and its recent failovers.
 //!
-//! Status, page and terminal say the same, since they all ask here. Pure; nothing is decided by it.
-//!
-//! ```text
-//!   sentence  who takes writes, what confirms them, and what may fail
-//!   survival  how many nodes may be lost
-//!   takeover  the changes of primary with their phases, from the history
-//! ```
+//! The status API, the web UI and the CLI all use this module, so they agree. It is pure and
+//! decides nothing.
 
 mod sentence;
 mod survival;
@@ -18,27 +12,26 @@ pub use sentence::{agreed, glance};
 pub use survival::losses_survived;
 pub use takeover::{TAKEOVERS_MAX, Takeover, takeovers};
 
-/// How urgent it is that somebody looks. The greater the worse.
+/// How urgently a cluster needs attention. Greater is worse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Standing {
-    /// It takes writes, and goes on doing so if any one node is lost.
+    /// Accepts writes, and survives the loss of any one node.
     Well,
-    /// It takes writes. One more loss may end that, or something is wrong.
+    /// Accepts writes, but one more loss may stop it, or it has a problem.
     Weak,
-    /// Its primary changes.
+    /// A failover, switchover or bootstrap is in progress.
     Changing,
-    /// Nobody can say: no controller leads.
+    /// The control plane has no leader, so the status is unknown.
     Unknown,
-    /// It takes no writes.
+    /// Accepts no writes.
     Stopped,
 }
 
-/// A cluster at a glance.
+/// One-line status of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Glance {
-    /// How it is, in one sentence without a full stop.
+    /// The status as one sentence, without a final period.
     pub sentence: String,
-    /// How urgent it is.
     pub standing: Standing,
 }
 

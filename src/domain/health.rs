@@ -1,12 +1,13 @@
-//! Whether a running PostgreSQL still does its work: hung is not healthy, and busy is not hung.
+//! Health checks of a running PostgreSQL, which tell a hung server from a busy one.
 //!
-//! Pure: the agent asks the questions, reads the clock and looks at the processes. Each question
-//! needs something else to be answered: a held connection its backend, a new one the postmaster, a
-//! write the disk. One that is late raises an alarm. It counts towards giving the server up only
-//! while what it needs makes no progress at all: a server or a machine that is slow goes on, and a
-//! process that is stopped, or waits for a disk that does not answer, does nothing. One that answers
-//! and refuses every new session serves nobody either: it is given up where another member does
-//! better.
+//! This module is pure: the agent runs the probes, reads the clock and inspects the processes. Each
+//! probe depends on something different: the held connection on its backend, a new connection on
+//! the postmaster, a write on the disk. A late probe raises an alarm. It counts toward declaring
+//! the server failed only while its dependency makes no progress at all. A slow server or machine
+//! still progresses; a process that is stopped, or blocked on an unresponsive disk, does not.
+//!
+//! A server that responds but refuses every new session is also useless. It is declared failed if
+//! another member accepts sessions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,22 +16,21 @@ use quorate_types::{BootTime, Lsn};
 
 use crate::alarm::{Alarm, AlarmCode};
 
-/// What is asked of the server, each by itself.
+/// The independent probes of a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Question {
-    /// On a connection that is kept open.
+    /// A query on a connection that is kept open.
     Held,
-    /// On a new connection.
+    /// A query on a new connection.
     New,
-    /// A small record, flushed here. Of a primary only.
+    /// A small WAL record, flushed locally. Primary only.
     Write,
 }
 
 impl Question {
-    /// All of them.
     pub const ALL: [Question; 3] = [Question::Held, Question::New, Question::Write];
 
-    /// The alarm that says that it is late.
+    /// Returns the alarm code for this probe being late.
     pub fn alarm(self) -> AlarmCode {
         match self {
             Question::Held => AlarmCode::HeldConnection,
@@ -40,62 +40,61 @@ impl Question {
     }
 }
 
-/// What came of a question.
+/// Result of a probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
-    /// As it should be. `flushed` is the end of the WAL on disk, where that was asked.
+    /// The probe succeeded.
     Ok {
-        /// The end of the WAL that is flushed.
+        /// End of the flushed WAL, if the probe queried it.
         flushed: Option<Lsn>,
     },
-    /// The server answers; ordinary clients get no connection.
+    /// The server responds, but has no connection slot left for ordinary clients.
     Exhausted,
-    /// Nothing came, and nobody waits for it any more.
+    /// No response arrived, and the probe was abandoned.
     TimedOut,
-    /// Something said no: that is an answer, and no hang.
+    /// The probe failed with an error. That is a response, not a hang.
     Refused(String),
-    /// Every new session is refused, whosever it is, for a reason that lies with the server: a
-    /// library or a file that is gone, say. It lives, and serves nobody.
+    /// The server refuses every new session, for every user, for a server-side reason such as a
+    /// missing library or file. It is running but unusable.
     Barred(String),
 }
 
-/// What a process does.
+/// Scheduling state of a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Activity {
-    /// It cannot be looked at.
+    /// The process cannot be inspected.
     Unknown,
-    /// It is not there any more.
+    /// The process has exited.
     Gone,
-    /// Somebody has stopped it: it does nothing until it is told to go on.
+    /// The process was stopped by a signal, and does nothing until it is continued.
     Stopped,
-    /// It runs, or would if it got a processor.
+    /// The process is running or waiting for a CPU.
     Runnable,
-    /// It waits. `work` grows whenever it has run in between.
+    /// The process is sleeping.
     Waits {
-        /// How much it has done.
+        /// Counter that grows whenever the process has run.
         work: u64,
-        /// Whether it waits for a disk, and cannot even be killed.
+        /// Whether the process is in uninterruptible disk sleep.
         for_disk: bool,
     },
 }
 
-/// What the questions need, at one time.
+/// Snapshot of the processes and the disk that the probes depend on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Vitals {
-    /// The postmaster.
     pub postmaster: Activity,
-    /// What it has started since the new connection was asked for, and is still there.
+    /// Live children that the postmaster has forked since the new-connection probe started.
     pub newborns: Vec<Activity>,
     /// The backend of the held connection.
     pub held: Activity,
     /// The backend of the writing connection.
     pub writer: Activity,
-    /// How many writes the disk of the WAL has finished since the machine booted.
+    /// Number of writes that the WAL disk has completed since boot.
     pub disk_writes: Option<u64>,
 }
 
 impl Vitals {
-    /// Where nothing can be looked at.
+    /// Snapshot for when nothing can be inspected.
     pub const UNKNOWN: Vitals = Vitals {
         postmaster: Activity::Unknown,
         newborns: Vec::new(),
@@ -105,25 +104,27 @@ impl Vitals {
     };
 }
 
-/// The times that count.
+/// Time limits of the health checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// An answer that takes longer is late: an alarm.
+    /// Response time above which a probe is late and raises an alarm.
     pub late: Duration,
-    /// So long may what a late answer needs be seen to do nothing.
+    /// Maximum time for which the dependency of a late probe may be observed to make no progress.
     pub still: Duration,
-    /// So long may an answer be missing with no sign of progress, where that cannot be seen well.
+    /// Maximum time without a response or a sign of progress, when progress cannot be observed
+    /// reliably.
     pub unseen: Duration,
-    /// So long may the checkpointer be stuck without an alarm.
+    /// Time for which the checkpointer may be stuck before an alarm is raised.
     pub checkpointer: Duration,
-    /// An alarm goes out this long after its reason.
+    /// Time for which an alarm stays raised after its cause is gone.
     pub calm: Duration,
-    /// Who has looked away for longer than this has seen nobody do nothing in between.
+    /// Maximum interval between samples. A longer gap proves no stall, so stall tracking restarts.
     pub gap: Duration,
 }
 
 impl Limits {
-    /// The usual ones, with the time after which what does nothing is given up.
+    /// Returns the default limits, with the given time after which a stalled server is declared
+    /// failed.
     pub fn with(still: Duration) -> Self {
         Self {
             late: Duration::from_secs(3),
@@ -136,23 +137,23 @@ impl Limits {
     }
 }
 
-/// What follows from all of it.
+/// Overall result of the health checks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
-    /// Every answer comes.
+    /// All probes succeed.
     Healthy,
-    /// Some do not, and it is not given up for that.
+    /// An alarm is raised, but the server is not declared failed.
     Degraded,
-    /// It hangs, or lets nobody in.
+    /// The server hangs or refuses all new sessions.
     GiveUp {
-        /// By which rule.
+        /// The probe that failed.
         rule: Question,
-        /// What was seen, for a person.
+        /// Human-readable description of the observation.
         why: String,
     },
 }
 
-/// Everything that [`Health`] may raise an alarm about.
+/// All alarm codes that [`Health`] can raise.
 pub const HEALTH_ALARMS: &[AlarmCode] = &[
     AlarmCode::HeldConnection,
     AlarmCode::NewConnection,
@@ -161,31 +162,31 @@ pub const HEALTH_ALARMS: &[AlarmCode] = &[
     AlarmCode::ConnectionsExhausted,
 ];
 
-/// What was seen of what an answer needs.
+/// One observation of the dependency of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Sight {
-    /// It does something.
+    /// The dependency is making progress.
     Moves,
-    /// Nothing is known of it.
+    /// Progress cannot be determined.
     Unclear,
-    /// It does nothing as long as this stays the same.
+    /// The dependency is stalled for as long as this mark stays the same.
     At(Mark),
 }
 
-/// Two equal ones mean that nothing was done in between.
+/// Progress counters. Two equal marks mean that no progress was made in between.
 type Mark = (u64, u64, u64);
 
-/// A question that has had no answer since `since`.
+/// A probe that has had no response since `since`.
 #[derive(Debug, Clone, Copy)]
 struct Silence {
     since: BootTime,
-    /// When what it needs was last seen to do something; before that, when it was asked.
+    /// When the dependency last made progress; initially, when the probe started.
     moved: BootTime,
-    /// What was seen, and since when it is the same.
+    /// The last mark, and since when it has been unchanged.
     still: Option<(BootTime, Mark)>,
 }
 
-/// The state of one life of PostgreSQL in one role.
+/// Health state of one PostgreSQL run in one role.
 #[derive(Debug)]
 pub struct Health {
     limits: Limits,
@@ -193,20 +194,19 @@ pub struct Health {
     refusals: BTreeMap<Question, BootTime>,
     new_answered: Option<BootTime>,
     exhausted: Option<BootTime>,
-    /// Since when every new session is refused, and why.
+    /// Since when every new session has been refused, and why.
     barred: Option<(BootTime, String)>,
-    /// Whether another member could take over that lets sessions in.
+    /// Whether another member that accepts sessions could be promoted.
     relief: bool,
     flushed: Option<Lsn>,
     checkpointer: Option<(BootTime, Activity)>,
-    /// When the processes were last looked at.
+    /// When the processes were last sampled.
     looked: Option<BootTime>,
-    /// Alarms, and when their reason was last there.
+    /// Raised alarms, each with the time at which its cause was last observed.
     lit: BTreeMap<AlarmCode, (BootTime, Alarm)>,
 }
 
 impl Health {
-    /// Nothing was asked yet.
     pub fn new(limits: Limits) -> Self {
         Self {
             limits,
@@ -223,13 +223,13 @@ impl Health {
         }
     }
 
-    /// A question leaves now.
+    /// Records that a probe starts.
     pub fn asked(&mut self, question: Question, now: BootTime) {
         let silence = Silence { since: now, moved: now, still: None };
         self.silences.entry(question).or_insert(silence);
     }
 
-    /// What came of it.
+    /// Records the result of a probe.
     pub fn answered(&mut self, question: Question, answer: &Answer, now: BootTime) {
         if *answer != Answer::TimedOut {
             self.silences.remove(&question);
@@ -242,7 +242,7 @@ impl Health {
                 (Answer::Barred(why), before) => {
                     Some((before.map_or(now, |(since, _)| since), why.clone()))
                 }
-                // Nothing was heard: that is judged by itself.
+                // A timeout is evaluated separately and says nothing about refusals.
                 (Answer::TimedOut, before) => before,
                 _ => None,
             };
@@ -254,7 +254,8 @@ impl Health {
         }
         match answer {
             Answer::Ok { flushed } => {
-                // A log that has grown was written, whoever can or cannot be looked at.
+                // An advancing flush LSN proves that WAL is written, even if no process can be
+                // inspected.
                 if let (Some(before), Some(flushed)) = (self.flushed, *flushed)
                     && flushed > before
                     && let Some(write) = self.silences.get_mut(&Question::Write)
@@ -280,14 +281,14 @@ impl Health {
         }
     }
 
-    /// Whether another member could take over at once, and was seen to let sessions in. Where nobody
-    /// is known to, a primary that refuses them stays: what is wrong with it may be wrong everywhere,
-    /// and would follow the role from member to member.
+    /// Sets whether another member could be promoted immediately and was seen to accept sessions.
+    /// Without one, a primary that refuses sessions stays: the fault may be on every member, and
+    /// would follow the primary role around.
     pub fn relieved_by(&mut self, anybody: bool) {
         self.relief = anybody;
     }
 
-    /// What becomes of a server that lets nobody in.
+    /// Returns the alarm text suffix that says what happens to a server that refuses all sessions.
     fn outlook(&self) -> &'static str {
         match self.relief {
             true => "; where that stays, another member takes over",
@@ -295,34 +296,35 @@ impl Health {
         }
     }
 
-    /// Whether an answer is missing for so long that [`Health::see`] has to be told what goes on.
+    /// Whether a probe has been pending for at least `threshold`, so that [`Health::see`] needs
+    /// process samples.
     pub fn is_waiting(&self, patience: Duration, now: BootTime) -> bool {
         self.silences.values().any(|s| now.since(s.since) >= patience)
     }
 
-    /// Since when a question has had no answer.
+    /// Returns the time since which a probe has been pending.
     pub fn silent_since(&self, question: Question) -> Option<BootTime> {
         self.silences.get(&question).map(|s| s.since)
     }
 
-    /// What the processes do now.
+    /// Records a sample of the processes.
     pub fn see(&mut self, vitals: &Vitals, now: BootTime) {
         let attentive = self.looked.is_some_and(|at| now.since(at) <= self.limits.gap);
         self.looked = Some(now);
-        // How far the log is, is heard on the held connection.
+        // The flush LSN comes from the held connection.
         let unheard =
             self.silences.get(&Question::Held).map_or(Duration::ZERO, |s| now.since(s.since));
         let flushed = self.flushed.filter(|_| unheard < self.limits.late);
         let answers = unheard < self.limits.late / 3;
         for (question, silence) in &mut self.silences {
             if !attentive {
-                // We ourselves may have stood still, with the answer unread.
+                // The agent itself may have been stalled, with the response unread.
                 silence.moved = now;
                 silence.still = None;
             }
             let sight = match question {
                 Question::New => opening(vitals),
-                // Where the backend is gone, another connection is being opened.
+                // If the backend has exited, a new connection is being opened.
                 Question::Held if vitals.held == Activity::Gone => process(vitals.postmaster),
                 Question::Held => process(vitals.held),
                 Question::Write => write(vitals, flushed, answers),
@@ -331,7 +333,7 @@ impl Health {
         }
     }
 
-    /// What the checkpointer does, and whether a checkpoint is overdue by far.
+    /// Records the checkpointer's state, and whether a checkpoint is long overdue.
     pub fn see_checkpointer(&mut self, activity: Activity, overdue: bool, now: BootTime) {
         let before = self.checkpointer.take();
         let same = |stuck: bool| match before {
@@ -360,7 +362,7 @@ impl Health {
         }
     }
 
-    /// What follows. Alarms are those that hold now.
+    /// Returns the verdict and the current alarms.
     pub fn judge(&mut self, now: BootTime) -> (Verdict, Vec<Alarm>) {
         let late: Vec<(Question, Silence)> = self
             .silences
@@ -379,7 +381,7 @@ impl Health {
         let calm = self.limits.calm;
         self.lit.retain(|_, (at, _)| now.since(*at) < calm);
         let alarms: Vec<Alarm> = self.lit.values().map(|(_, alarm)| alarm.clone()).collect();
-        // What a person is told: the plainest sign comes first.
+        // The order determines the reported reason: the clearest symptom comes first.
         for question in [Question::New, Question::Held, Question::Write] {
             let silence = late.iter().find(|(q, _)| *q == question);
             if let Some((_, silence)) = silence
@@ -400,10 +402,10 @@ impl Health {
         (verdict, alarms)
     }
 
-    /// Why the server is given up for this silence, if it is.
+    /// Returns the reason to declare the server failed for this pending probe, if any.
     fn hangs(&self, question: Question, silence: &Silence, now: BootTime) -> Option<String> {
         if question == Question::Held && self.new_answered.is_some_and(|at| at > silence.since) {
-            // One backend does not answer, others do.
+            // Only this backend is unresponsive; new connections work.
             return None;
         }
         let seconds = now.since(silence.since).as_secs();
@@ -435,7 +437,8 @@ impl Silence {
             Sight::Unclear => self.still = None,
             Sight::At(mark) => match self.still {
                 Some((_, before)) if before == mark => {}
-                // Where only the disk went on, and not what was asked of it, nothing is clear.
+                // The disk completed other writes but the probe did not advance: neither progress
+                // nor a stall.
                 Some((_, (a, b, _))) if (a, b) == (mark.0, mark.1) => {
                     self.still = Some((now, mark));
                 }
@@ -449,18 +452,20 @@ impl Silence {
     }
 }
 
-/// What a process alone tells.
+/// Derives a progress sample from the state of one process.
 fn process(activity: Activity) -> Sight {
     match activity {
         Activity::Unknown => Sight::Unclear,
-        // The end of a tree is told otherwise, and of a backend by its connection.
+        // The exit of the process tree is detected elsewhere, and that of a backend by its
+        // connection.
         Activity::Gone | Activity::Runnable => Sight::Moves,
         Activity::Stopped => Sight::At((u64::MAX, 0, 0)),
         Activity::Waits { work, .. } => Sight::At((work, 0, 0)),
     }
 }
 
-/// A new connection needs the postmaster, and then what that has started for it.
+/// Derives the progress of a new connection, which depends on the postmaster and then on the forked
+/// backend.
 fn opening(vitals: &Vitals) -> Sight {
     let idle = matches!(vitals.postmaster, Activity::Waits { for_disk: false, .. });
     if !idle || vitals.newborns.is_empty() {
@@ -470,24 +475,25 @@ fn opening(vitals: &Vitals) -> Sight {
     for newborn in &vitals.newborns {
         match newborn {
             Activity::Waits { work, for_disk: true } => done = done.wrapping_add(*work),
-            // It starts, or waits for something that another session holds, such as a catalog.
+            // The backend is starting, or waits for a lock of another session, such as on a
+            // catalog.
             _ => return Sight::Moves,
         }
     }
     Sight::At((done, vitals.newborns.len() as u64, 0))
 }
 
-/// A write waits for the WAL, whoever flushes it. `answers` is whether an open connection does at
-/// once, so that `flushed` is what it is now.
+/// Derives the progress of the write probe, which waits for a WAL flush by any process.
+/// `responsive` says whether the held connection responds promptly, so that `flushed` is current.
 fn write(vitals: &Vitals, flushed: Option<Lsn>, answers: bool) -> Sight {
     let disk = vitals.disk_writes.unwrap_or_default();
     match vitals.writer {
-        // One backend that somebody stopped, or that is gone, says nothing of the disk.
+        // A single stopped or exited backend says nothing about the disk.
         Activity::Unknown | Activity::Gone | Activity::Stopped => Sight::Unclear,
         Activity::Runnable => Sight::Moves,
-        // Whoever waits wakes up in between, for nothing: for a queue of the disk, for a signal that
-        // is meant for all. While an open connection answers, so that processes do get to run, only
-        // the log tells whether anything is written.
+        // A sleeping process has spurious wakeups, from the disk queue or from broadcast signals.
+        // While the held connection responds, processes do get CPU time, so only the flush LSN
+        // shows whether anything is written.
         Activity::Waits { for_disk, work } => match flushed {
             Some(Lsn(flushed)) if for_disk || answers => Sight::At((flushed, 0, disk)),
             None if for_disk => Sight::Unclear,

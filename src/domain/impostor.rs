@@ -26,7 +26,7 @@ struct Disagreement {
     since: BootTime,
     /// The member's flush LSN by its own report; 0 while it is down.
     own: Lsn,
-    /// Its flush LSN by the primary's last report.
+    /// The member's flush LSN by the primary's last report.
     acknowledged: Lsn,
     /// When it became certain that another server streams.
     confirmed: Option<BootTime>,
@@ -51,7 +51,7 @@ impl Impostors {
         self.confirmed(member).is_some()
     }
 
-    /// Whether that has outlasted [`TERMINATION_GRACE`].
+    /// Whether the impersonation has outlasted [`TERMINATION_GRACE`].
     pub fn persists(&self, member: &MemberName, now: BootTime) -> bool {
         self.confirmed(member).is_some_and(|at| now.since(at) >= TERMINATION_GRACE)
     }

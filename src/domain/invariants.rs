@@ -1,14 +1,15 @@
-//! What must hold of agreed state, one function for each invariant.
+//! Invariants of the replicated state, one function each.
 //!
-//! Checked after every applied command in tests and simulation, and by `hactl doctor` on a live
-//! cluster. The invariants that speak of running processes are checked from outside, by probes:
+//! They are checked after every applied command in tests and simulation, and by `hactl doctor` on a
+//! live cluster. The invariants about running processes are checked externally, by probes:
 //!
-//! - What was acknowledged in an epoch, whenever that was, is in the log of every later one.
-//! - A commit that is begun after a later epoch was granted is never acknowledged in the older one.
-//! - Where takeovers are not early, an epoch is granted only once the lease of the one before is over:
-//!   no two primaries answer at one instant.
+//! - Every commit acknowledged in an epoch, at any time, is in the WAL of every later epoch.
+//! - A commit that starts after a later epoch was granted is never acknowledged in the older one.
+//! - Without early failover, an epoch is granted only after the previous lease has ended, so no two
+//!   primaries serve queries at the same instant.
 //!
-//! The second holds for commits that wait for their standbys. `docs/leases.md` has the proof.
+//! The second one holds for commits that wait for synchronous standbys. `docs/leases.md` has the
+//! proof.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -21,11 +22,9 @@ use crate::state::{ClusterSpec, ClusterState, ControlState, Phase, Stage};
 /// A broken invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// Of which cluster.
     pub cluster: ClusterName,
-    /// The invariant's name.
     pub invariant: &'static str,
-    /// What was found.
+    /// The offending value.
     pub found: String,
 }
 
@@ -57,12 +56,12 @@ const CHECKS: &[(&str, Check)] = &[
     ("revisions of the specification are numbered, and the newest is in force", revisions_in_order),
 ];
 
-/// Every broken invariant.
+/// Returns the invariant violations of all clusters.
 pub fn check(state: &ControlState) -> Vec<Violation> {
     state.clusters.iter().flat_map(|(name, cluster)| check_cluster(name, cluster)).collect()
 }
 
-/// Every broken invariant of one cluster.
+/// Returns the invariant violations of one cluster.
 pub fn check_cluster(name: &ClusterName, cluster: &ClusterState) -> Vec<Violation> {
     let mut violations = Vec::new();
     for (invariant, check) in CHECKS {
@@ -73,7 +72,7 @@ pub fn check_cluster(name: &ClusterName, cluster: &ClusterState) -> Vec<Violatio
     violations
 }
 
-/// What may never change from one state to the next.
+/// Checks the invariants of a transition from one state to the next.
 pub fn check_step(before: &ControlState, after: &ControlState) -> Vec<Violation> {
     let mut violations = Vec::new();
     for (name, old) in &before.clusters {
@@ -102,7 +101,8 @@ pub fn check_step(before: &ControlState, after: &ControlState) -> Vec<Violation>
             if a.epoch == b.epoch && a.closed.is_some() && b.closed.is_none() {
                 broken("a closed epoch stays closed", format!("epoch {}", a.epoch));
             }
-            // Who was never asked says nothing of those who were.
+            // A peer added later was never asked to promise, so its seal would say nothing about
+            // the others.
             if a.epoch == b.epoch && (a.failsafe != b.failsafe || !b.peers.is_subset(&a.peers)) {
                 broken("nobody becomes a peer within an epoch", format!("epoch {}", a.epoch));
             }
@@ -133,14 +133,15 @@ pub fn check_step(before: &ControlState, after: &ControlState) -> Vec<Violation>
     violations
 }
 
-/// What must hold of a command that was applied to `before`.
+/// Checks the invariants of a command that was applied to `before`.
 pub fn check_command(before: &ControlState, command: &Command) -> Vec<Violation> {
     let Change::Grant(grant) = &command.change else { return Vec::new() };
     let Some(cluster) = before.clusters.get(&command.cluster) else { return Vec::new() };
     if grant.basis != Basis::Sealed {
         return Vec::new();
     }
-    // Said by who is left, and not by who is sealed, as the decision is.
+    // Count the unsealed standbys, to be independent of the decision logic, which counts the sealed
+    // ones.
     let is_sealed = |m: &MemberName| {
         grant.evidence.iter().any(|s| s.member == *m && s.promised > cluster.epoch)
     };
@@ -330,7 +331,7 @@ fn revisions_in_order(s: &ClusterState) -> Result<(), String> {
     if in_order && in_force && bounded { Ok(()) } else { Err(format!("{numbers:?}")) }
 }
 
-/// Why a specification makes no sense, if so.
+/// Returns the reason why a cluster configuration is invalid, if any.
 pub fn spec_problem(spec: &ClusterSpec) -> Option<String> {
     crate::specification::unsound(spec).map(|problem| problem.to_string())
 }

@@ -1,9 +1,9 @@
-//! All arithmetic of leases: what a holder may do until when, and when a leader may take over.
+//! Lease arithmetic: how long a holder may write, and when the leader may grant the next epoch.
 //!
-//! The holder counts from *before* it sent the renewal that was acknowledged, the leader from
-//! *after* it received it, so the holder's end comes first whatever the network did. What remains
-//! is the difference of the clocks' rates, which [`Timing::takeover_wait`] allows for. The proof
-//! is in `docs/leases.md`.
+//! The holder counts from *before* it sent the acknowledged renewal, and the leader from *after* it
+//! received it. The holder's lease therefore ends first, whatever the network delay. The remaining
+//! difference between clock rates is covered by [`Timing::takeover_wait`]. The proof is in
+//! `docs/leases.md`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,12 +13,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::mutant::{self, Mutant};
 
-/// The times of the lease protocol. One set for a whole cluster, agreed on through Raft.
+/// Timing parameters of the lease protocol. One set per cluster, replicated through Raft.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timing {
-    /// How often a lease is renewed, in milliseconds.
+    /// Lease renewal interval, in milliseconds.
     pub renew_ms: u64,
-    /// How long a lease runs from before its renewal was sent, in milliseconds.
+    /// Lease duration in milliseconds, counted from before the renewal was sent.
     pub ttl_ms: u64,
     /// The agent stops PostgreSQL this long before the lease ends, in milliseconds.
     pub fence_margin_ms: u64,
@@ -44,29 +44,28 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// How often a lease is renewed.
     pub fn renew(&self) -> Duration {
         Duration::from_millis(self.renew_ms)
     }
 
-    /// For how long after sending a renewal its acknowledgement lets the holder write.
+    /// Returns how long after sending an acknowledged renewal the holder may write.
     pub fn usable(&self) -> Duration {
         Duration::from_millis(self.ttl_ms.saturating_sub(self.fence_margin_ms))
     }
 
-    /// After how long without a renewal a leader suspects the holder.
+    /// Returns the time without a renewal after which the leader suspects the holder.
     pub fn suspect(&self) -> Duration {
         Duration::from_millis(self.suspect_ms)
     }
 
-    /// After how long a leader has missed a renewal that was only to be on its way. It is enough where
-    /// others say that the holder is gone.
+    /// Returns the time after which a renewal is overdue. This shorter wait suffices if the
+    /// standbys report that the holder is gone.
     pub fn missed(&self) -> Duration {
         self.suspect().min(Duration::from_millis(self.renew_ms.saturating_add(self.renew_ms / 2)))
     }
 
-    /// How long a leader waits, by its own clock, until a lease has surely run out by any clock
-    /// within the bound: `ttl * (1 + rho) / (1 - rho)`, rounded up.
+    /// Returns how long the leader waits, by its own clock, until a lease has expired on every
+    /// clock within the error bound: `ttl * (1 + rho) / (1 - rho)`, rounded up.
     pub fn takeover_wait(&self) -> Duration {
         let million = 1_000_000u128;
         let rho = match mutant::without(Mutant::NoClockFactor) {
@@ -82,16 +81,16 @@ impl Timing {
 /// A holder's lease, by the holder's own clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HolderLease {
-    /// The epoch that it is for.
     pub epoch: Epoch,
-    /// When PostgreSQL is stopped by its agent.
+    /// When the agent stops PostgreSQL.
     pub stop_at: BootTime,
     /// When the kernel kills the process tree.
     pub kill_at: BootTime,
 }
 
 impl HolderLease {
-    /// The lease that an acknowledged renewal gives; `sent` was read before it was sent.
+    /// Returns the lease that an acknowledged renewal gives. `sent` must be read before the renewal
+    /// is sent.
     pub fn from_renewal(epoch: Epoch, sent: BootTime, timing: &Timing) -> Self {
         let before_end =
             |margin_ms: u64| Duration::from_millis(timing.ttl_ms.saturating_sub(margin_ms));
@@ -102,20 +101,20 @@ impl HolderLease {
         }
     }
 
-    /// When the renewal was sent that it is counted from.
+    /// Returns the send time of the renewal that the lease is counted from.
     pub fn sent(&self, timing: &Timing) -> BootTime {
         let runs = Duration::from_millis(timing.ttl_ms.saturating_sub(timing.kill_margin_ms));
         let nanos = u64::try_from(runs.as_nanos()).unwrap_or(u64::MAX);
         BootTime::from_nanos(self.kill_at.as_nanos().saturating_sub(nanos))
     }
 
-    /// Whether PostgreSQL may run as primary of `epoch` now. Asked again before each act, not only
-    /// on a timer: timers do not run while a machine is suspended.
+    /// Whether PostgreSQL may run as primary of `epoch` now. Check this before every action, not
+    /// only on a timer: timers do not run while a machine is suspended.
     pub fn may_write(&self, epoch: Epoch, now: BootTime) -> bool {
         self.epoch == epoch && (now < self.stop_at || mutant::without(Mutant::LeaseNeverEnds))
     }
 
-    /// The later of two leases of one epoch; a newer epoch's where they differ.
+    /// Returns the later of two leases of one epoch, or the lease of the newer epoch.
     pub fn extend(self, other: HolderLease) -> HolderLease {
         if other.epoch > self.epoch || (other.epoch == self.epoch && other.kill_at > self.kill_at) {
             other
@@ -125,31 +124,31 @@ impl HolderLease {
     }
 }
 
-/// A renewal on its way through the leader.
+/// Identifies a renewal that the leader has received but not yet answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket {
     term: u64,
     number: u64,
 }
 
-/// What a Raft leader remembers of the leases that it acknowledged. It begins empty at every
-/// election, with a full window for everybody.
+/// The Raft leader's record of the lease renewals that it acknowledged. It starts empty at every
+/// election, and gives every holder a full lease period from then.
 #[derive(Debug, Clone)]
 pub struct LeaderLedger {
     term: u64,
     elected: BootTime,
     acknowledged: BTreeMap<ClusterName, (Epoch, BootTime)>,
-    // Renewals that have arrived and are not answered yet. Each may still be acknowledged, however
-    // late this process gets to run again, so each counts as if it were.
+    // Renewals that have arrived but are not answered yet. Each may still be acknowledged, however
+    // long this process is stalled, so each counts as acknowledged.
     pending: BTreeMap<Ticket, (ClusterName, Epoch, BootTime)>,
-    // The last arrival of a renewal, whatever became of it.
+    // Last arrival of a renewal, whatever its outcome.
     heard: BTreeMap<ClusterName, (Epoch, BootTime)>,
     next_ticket: u64,
 }
 
 impl LeaderLedger {
-    /// The ledger of a leader that was elected at `now`, in this term of the Raft group. What is
-    /// decided by it holds only for entries of the same term.
+    /// Creates the ledger of a leader elected at `now` in this Raft term. Decisions based on it are
+    /// valid only for entries of the same term.
     pub fn new(term: u64, now: BootTime) -> Self {
         Self {
             term,
@@ -161,17 +160,17 @@ impl LeaderLedger {
         }
     }
 
-    /// The Raft term of this leadership.
     pub fn term(&self) -> u64 {
         self.term
     }
 
-    /// When this leadership began.
+    /// Returns the time of the election.
     pub fn elected(&self) -> BootTime {
         self.elected
     }
 
-    /// Notes a renewal's arrival, *before* the read barrier that it waits for begins.
+    /// Records the arrival of a renewal. Call this *before* starting the read barrier that the
+    /// renewal waits for.
     pub fn arrive(&mut self, cluster: ClusterName, epoch: Epoch, now: BootTime) -> Ticket {
         let ticket = Ticket { term: self.term, number: self.next_ticket };
         self.next_ticket += 1;
@@ -181,9 +180,9 @@ impl LeaderLedger {
         ticket
     }
 
-    /// The renewal is being acknowledged. It was sent before it arrived, so its arrival bounds the
-    /// lease from above. `false` where the ticket is not of this ledger: then the renewal must not
-    /// be acknowledged.
+    /// Records that the renewal is being acknowledged. It was sent before it arrived, so its
+    /// arrival time is an upper bound for the start of the lease. Returns `false` if the ticket is
+    /// not from this ledger; the renewal must then not be acknowledged.
     #[must_use]
     pub fn acknowledge(&mut self, ticket: Ticket) -> bool {
         let Some((cluster, epoch, at)) = self.pending.remove(&ticket) else { return false };
@@ -194,12 +193,12 @@ impl LeaderLedger {
         true
     }
 
-    /// The renewal was refused, or given up before an answer left.
+    /// Drops a renewal that was refused, or abandoned before a reply was sent.
     pub fn refuse(&mut self, ticket: Ticket) {
         self.pending.remove(&ticket);
     }
 
-    /// The latest time from which a lease of `epoch` may have been counted.
+    /// Returns the latest time from which a lease of `epoch` may have been counted.
     pub fn base(&self, cluster: &ClusterName, epoch: Epoch) -> BootTime {
         let acknowledged =
             self.acknowledged.get(cluster).filter(|(e, _)| *e == epoch).map(|(_, at)| *at);
@@ -216,8 +215,9 @@ impl LeaderLedger {
         pending.chain(acknowledged).fold(begin, BootTime::max)
     }
 
-    /// The time from which the holder of `epoch` counts as silent. A renewal that the leader failed to
-    /// answer shows that the holder is alive, but only while its lease can still be running.
+    /// Returns the time since which the holder of `epoch` counts as unreachable. A renewal that the
+    /// leader failed to answer shows that the holder is alive, but only while its lease can still
+    /// be running.
     pub fn silent_since(
         &self,
         cluster: &ClusterName,
@@ -230,12 +230,12 @@ impl LeaderLedger {
         heard.filter(|_| now.since(base) < timing.usable()).map_or(base, |(_, at)| base.max(*at))
     }
 
-    /// When the last renewal of `epoch` was acknowledged by this leader.
+    /// Returns the arrival time of the last renewal of `epoch` that this leader acknowledged.
     pub fn last_acknowledged(&self, cluster: &ClusterName, epoch: Epoch) -> Option<BootTime> {
         self.acknowledged.get(cluster).filter(|(e, _)| *e == epoch).map(|(_, at)| *at)
     }
 
-    /// From when on a closed `epoch` can hurt nobody any more.
+    /// Returns the time at which the lease of a closed `epoch` has certainly expired.
     pub fn expires(&self, cluster: &ClusterName, epoch: Epoch, timing: &Timing) -> BootTime {
         self.base(cluster, epoch).plus(timing.takeover_wait())
     }

@@ -1,16 +1,16 @@
-//! The level of features that the control plane uses.
+//! The feature level of the control plane, for rolling upgrades.
 //!
-//! A control plane is upgraded node by node, so controllers of two versions apply the same log, and
-//! agents of two versions read the same state. What the older ones would not understand, or would
-//! apply otherwise, is therefore not used before all of them are new: the leader raises the level by
-//! a command once every controller and every agent has said that it knows it. It never sinks, and a
-//! version that does not know the level of a store refuses the store.
+//! A control plane is upgraded node by node, so controllers of two versions apply the same Raft
+//! log, and agents of two versions read the same state. Anything that older versions would not
+//! understand, or would apply differently, must wait until all nodes are upgraded. The leader
+//! raises the level by a command once every controller and agent has reported support for it. The
+//! level never decreases, and a version refuses a store whose level it does not know.
 
 use serde::{Deserialize, Serialize};
 
 use crate::command::Reply;
 
-/// A level: everything up to it may be used.
+/// A feature level. All features up to and including it may be used.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -18,17 +18,19 @@ use crate::command::Reply;
 pub struct Level(pub u32);
 
 impl Level {
-    /// Of versions from before there were levels, and of what they understand.
+    /// The level of versions that predate feature levels.
     pub const FIRST: Self = Self(0);
-    /// What came with the first release that has levels: kinds of alarms and notices, see `alarm`.
+    /// Features of the first release with levels, such as its alarm and notice kinds. See `alarm`.
     pub const SECOND: Self = Self(1);
     /// Failover readiness, and the commands, events and alarms that came with it.
     pub const THIRD: Self = Self(2);
-    /// The highest that this version knows. One release has one level, however many features it adds.
+    /// Highest level that this version supports. A release adds at most one level, however many
+    /// features it has.
     pub const KNOWN: Self = Self::THIRD;
 
-    /// Whether it is the first, which is not written down: versions from before know no field for it.
-    #[allow(clippy::trivially_copy_pass_by_ref)] // serde's form
+    /// Whether this is the first level, which is not serialized because older versions have no such
+    /// field.
+    #[allow(clippy::trivially_copy_pass_by_ref)] // signature required by serde
     pub fn is_first(&self) -> bool {
         *self == Self::FIRST
     }
@@ -40,14 +42,15 @@ impl std::fmt::Display for Level {
     }
 }
 
-/// Raises the level. No field of it is one of another command, by which they are told apart.
+/// Command that raises the feature level. Commands are told apart by their field names, so no other
+/// command may have this field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Raise {
-    /// To this one.
+    /// The new level.
     pub raise_level: Level,
 }
 
-/// Applies the command.
+/// Raises the level if the command's level is higher.
 pub fn apply(level: &mut Level, command: Raise) -> Reply {
     if command.raise_level <= *level {
         return Reply::Nothing;

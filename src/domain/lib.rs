@@ -1,16 +1,16 @@
-//! Who may be primary, and everything that rests on it: pure code over explicit state and time.
+//! The pure decision logic: which member may be primary, and everything that depends on it.
 //!
-//! Owns the vocabulary, the replicated state, every rule by which it changes, the arithmetic of
-//! leases, and what each member has to do. A crate of its own, which has `std`, `serde` and
-//! `thiserror`: no clock, no input or output, no randomness. Production, tests, simulator and model
-//! checker all run this code.
+//! This crate defines the core types, the replicated state and every rule that changes it, the
+//! lease arithmetic, and what each member must do. It depends only on `std`, `serde` and
+//! `thiserror`: no clock, no I/O and no randomness, so state and time are explicit parameters.
+//! Production, tests, the simulator and the model checker all run this code.
 //!
 //! ```text
 //! command -> apply -> ControlState -> desired -> reconcile -> one action of an agent
 //! observations + ControlState + ledger + now -> plan -> commands, and a report of why or why not
 //! ```
 
-// First, so that all others know `rule!`.
+// Declared first, so that all other modules can use `rule!`.
 #[macro_use]
 pub mod rule;
 

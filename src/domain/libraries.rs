@@ -1,7 +1,8 @@
-//! Libraries that PostgreSQL is told to load, and on which members they are missing.
+//! Finds the preload libraries of a cluster configuration that members lack.
 //!
-//! Pure. A library that is missing stops the next start, or every new session: so what members say
-//! of the libraries on their nodes is asked before a specification that names one is taken.
+//! This module is pure. A missing library breaks the next start, or every new session. A
+//! configuration that names a library is therefore checked against the libraries that the members
+//! report before it is accepted.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,33 +12,31 @@ use quorate_types::{BootTime, MemberName};
 use crate::observation::Observations;
 use crate::state::ClusterSpec;
 
-/// Settings that name libraries to load (PostgreSQL manual, section 20.11.4), and whether they are
-/// looked for in `$libdir/plugins` only.
+/// Settings that name libraries to load (PostgreSQL manual, section 20.11.4), each with whether it
+/// searches only `$libdir/plugins`.
 pub const PRELOADS: [(&str, bool); 3] = [
     ("shared_preload_libraries", false),
     ("session_preload_libraries", false),
     ("local_preload_libraries", true),
 ];
-/// The setting that says where libraries are looked for.
+/// The setting that holds the library search path.
 const SEARCH: &str = "dynamic_library_path";
-/// What was reported longer ago may not hold any more.
+/// Age after which a member's library list is ignored as stale.
 const RECENT: Duration = Duration::from_secs(15);
 
-/// A library that members do not have.
+/// A preload library that some members lack.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Missing {
-    /// The setting that names it, as it is written.
+    /// Name of the setting, spelled as in the configuration.
     pub setting: String,
-    /// Its value.
+    /// Value of the setting.
     pub value: String,
-    /// The library.
     pub library: String,
-    /// Who does not have it.
+    /// Members that lack the library.
     pub members: Vec<MemberName>,
 }
 
-/// The names of a list of libraries, split as PostgreSQL does it: at commas, with double quotes
-/// around what has one.
+/// Splits a library list as PostgreSQL does: at commas, except inside double quotes.
 pub fn names(list: &str) -> Vec<String> {
     let mut found = Vec::new();
     let (mut name, mut quoted) = (String::new(), false);
@@ -52,8 +51,8 @@ pub fn names(list: &str) -> Vec<String> {
     found.iter().map(|n| n.trim().to_owned()).filter(|n| !n.is_empty()).collect()
 }
 
-/// The settings of `parameters` that name libraries, and whether they are looked for among the
-/// plugins only.
+/// Returns the preload settings in `parameters`: name, value, and whether only `$libdir/plugins` is
+/// searched.
 pub fn preloads(
     parameters: &BTreeMap<String, String>,
 ) -> impl Iterator<Item = (&String, &String, bool)> {
@@ -63,9 +62,9 @@ pub fn preloads(
     })
 }
 
-/// Libraries that `new` names and `old` does not, and that members are known not to have. Only of
-/// plain names, which are looked for where members say that they look; a member that has not said
-/// of late what it has is taken to have everything.
+/// Returns the libraries that members are known to lack, among those in the preload settings that
+/// `new` changes. Only plain names are checked, since they resolve through the search path that
+/// members report on. A member without a recent report is assumed to have every library.
 pub fn missing(
     old: &ClusterSpec,
     new: &ClusterSpec,

@@ -1,36 +1,36 @@
-//! Lineage: which epoch begins where in a log, and whether one log is a prefix of another.
+//! Lineage: the start LSN of each epoch in a WAL history, and whether one history is a prefix of
+//! another.
 //!
-//! Histories are compared by epoch, never by timeline number or position alone. Since the number
-//! of a timeline is its epoch, and no two promotions share an epoch, a lineage of a member can be
-//! read from its `.history` file.
+//! Histories are compared by epoch, never by timeline ID or LSN alone. A timeline's ID is its epoch
+//! and no two promotions share an epoch, so a member's lineage can be read from its `.history`
+//! file.
 
 use quorate_types::{Epoch, Lsn};
 use serde::{Deserialize, Serialize};
 
 use crate::mutant::{self, Mutant};
 
-/// Where an epoch begins.
+/// The start of one epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// Which.
     pub epoch: Epoch,
-    /// The position of its first record: where it left its parent.
+    /// LSN of the epoch's first record, where it forked from its parent.
     pub start: Lsn,
 }
 
-/// The epochs of one log, oldest first; each is the parent of the next.
+/// The epochs of one WAL history, oldest first. Each is the parent of the next.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Lineage(pub Vec<Entry>);
 
-/// How a member's log stands to a lineage.
+/// Relation of a member's WAL to a lineage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Relation {
-    /// Everything that it holds is part of the lineage: it can follow.
+    /// All of the member's WAL is part of the lineage, so it can stream.
     Prefix,
-    /// It holds records that are not: it must be rewound or cloned.
+    /// The member has WAL outside the lineage, so it must be rewound or re-cloned.
     Diverged {
-        /// The last position that both share, as far as epochs tell.
+        /// Last common LSN, as far as the epochs show.
         common: Lsn,
     },
 }
@@ -46,21 +46,22 @@ impl Lineage {
         self.0.last().copied()
     }
 
-    /// This lineage with a further epoch.
+    /// Returns this lineage extended by one epoch.
     pub fn with(&self, epoch: Epoch, start: Lsn) -> Self {
         let mut entries = self.0.clone();
         entries.push(Entry { epoch, start });
         Self(entries)
     }
 
-    /// Whether an epoch begins elsewhere in `other`. No two promotions share an epoch, so one of the
-    /// two has a timeline that its writer had no right to.
+    /// Whether an epoch starts at a different LSN in `other`. No two promotions share an epoch, so
+    /// one of the two then has an illegitimate timeline.
     pub fn contradicts(&self, other: &Lineage) -> bool {
         let start = |epoch| other.0.iter().find(|e| e.epoch == epoch).map(|e| e.start);
         self.0.iter().any(|e| start(e.epoch).is_some_and(|start| start != e.start))
     }
 
-    /// Why it makes no sense, if so: epochs must grow, and positions must not go back.
+    /// Returns the reason why the lineage is invalid, if any. It must not be empty, epochs must
+    /// increase, and LSNs must not decrease.
     pub fn problem(&self) -> Option<String> {
         if self.0.is_empty() {
             return Some("it is empty".to_owned());
@@ -75,9 +76,9 @@ impl Lineage {
         })
     }
 
-    /// How a log with the lineage `own` stands to this one, its last record of epoch `wal_epoch`
-    /// and its end at `lsn`. The same epoch with another beginning is another log: somebody made
-    /// that timeline who had no right to its number.
+    /// Compares a WAL history with this lineage. That history has the lineage `own` and ends at
+    /// `lsn` with a record of `wal_epoch`. The same epoch with a different start LSN counts as
+    /// diverged: that timeline was created illegitimately.
     pub fn relation_of(&self, own: &Lineage, wal_epoch: Epoch, lsn: Lsn) -> Relation {
         let start =
             |lineage: &Lineage| lineage.0.iter().find(|e| e.epoch == wal_epoch).map(|e| e.start);
@@ -89,15 +90,15 @@ impl Lineage {
         }
     }
 
-    /// How a log that ends at `lsn`, its last record of epoch `wal_epoch`, stands to this lineage.
+    /// Compares WAL that ends at `lsn`, with a last record of `wal_epoch`, with this lineage.
     pub fn relation(&self, wal_epoch: Epoch, lsn: Lsn) -> Relation {
         match self.0.iter().position(|e| e.epoch == wal_epoch) {
             Some(i) => match self.0.get(i + 1) {
                 Some(next) if lsn > next.start => Relation::Diverged { common: next.start },
                 _ => Relation::Prefix,
             },
-            // Its last epoch was never part of the log: all that is surely shared is what lies
-            // before the first epoch that came after it.
+            // The member's last epoch was never part of this lineage. At most the WAL before the
+            // next higher epoch is shared.
             None if mutant::without(Mutant::ForeignEpochIsPrefix) => Relation::Prefix,
             None => Relation::Diverged {
                 common: self

@@ -1,43 +1,44 @@
-//! Whether the primary is gone, as its standbys find it.
+//! Detection of a lost primary by TCP probes from its standbys.
 //!
-//! That renewals are late says little: an agent may be starved, or a controller have moved. So a leader
-//! waits for `suspect_ms` before it ends an epoch. It need not where the standbys find nobody either.
-//! They knock at the machine of the primary, where the kernel answers, however busy all processes are.
+//! Late lease renewals prove little: an agent may be starved of CPU, or a controller may have
+//! moved. The leader therefore waits for `suspect_ms` before it closes an epoch. It can skip that
+//! wait if the standbys cannot reach the primary either. They connect to the primary's host, whose
+//! kernel responds however busy its processes are.
 
 use std::time::Duration;
 
 use quorate_types::Epoch;
 
-/// How often a standby knocks.
+/// Interval between a standby's probes.
 pub const EVERY: Duration = Duration::from_millis(250);
-/// How long the kernel of the primary's machine may take to answer.
+/// Time within which the kernel of the primary's host must respond.
 pub const ANSWER_MAX: Duration = Duration::from_millis(250);
-/// So often in a row it must have knocked in vain: one packet may be lost.
+/// Number of consecutive failed probes required, because a single packet may be lost.
 const IN_VAIN: u32 = 2;
 
-/// What came of a connection to the port of the primary's agent.
+/// Result of a TCP connection to the port of the primary's agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Knock {
-    /// It was taken.
+    /// The connection was accepted.
     Answered,
-    /// The machine is there, and nobody listens: its agent is gone. PostgreSQL need not be.
+    /// The host is up but nothing listens. The agent is gone, but PostgreSQL may still run.
     Refused,
-    /// Nothing came back.
+    /// No response arrived.
     Silent,
 }
 
-/// What a standby has found out about the primary of one epoch.
+/// A standby's probe results for the primary of one epoch.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Lookout {
     epoch: Epoch,
-    /// Whether it was ever answered: else something may be between them that lets nobody through.
+    /// Whether a probe ever succeeded. If not, a firewall may be blocking all of them.
     answered: bool,
     in_vain: u32,
     silent: bool,
 }
 
 impl Lookout {
-    /// Notes what came of knocking at the primary of `epoch`.
+    /// Records the result of a probe of the primary of `epoch`.
     pub fn note(&mut self, epoch: Epoch, knock: Knock) {
         if self.epoch != epoch {
             *self = Self { epoch, ..Self::default() };
@@ -54,8 +55,9 @@ impl Lookout {
         self.in_vain > 0 && !self.silent
     }
 
-    /// Whether nobody is there who could be primary of `epoch`. `streams`: whether its log still seems to
-    /// come. While a machine is silent that says nothing, since nobody has ended the connection.
+    /// Whether the primary of `epoch` is gone. `streams` says whether WAL still appears to stream
+    /// from it. That is ignored while probes time out, because a dead host does not close its
+    /// connections.
     pub fn is_gone(&self, epoch: Epoch, streams: bool) -> bool {
         let in_vain = self.answered && self.in_vain >= IN_VAIN;
         self.epoch == epoch && in_vain && (self.silent || !streams)
@@ -75,12 +77,12 @@ mod tests {
             (&[Answered, Silent], true, false),
             (&[Answered, Silent, Answered, Silent], true, false),
             (&[Answered, Silent, Silent], true, true),
-            // The agent is being replaced, and PostgreSQL goes on.
+            // The agent is being replaced while PostgreSQL keeps running.
             (&[Answered, Refused, Refused, Refused], true, false),
             (&[Answered, Refused], false, false),
             (&[Answered, Refused, Refused], false, true),
             (&[Answered, Refused, Refused, Answered], false, false),
-            // A firewall lets nobody through.
+            // A firewall blocks all probes.
             (&[Silent, Silent, Silent], true, false),
             (&[], false, false),
         ];

@@ -1,225 +1,169 @@
-//! Members that come and go: who leaves a cluster, who was removed, and every reason against it.
+//! Removal and readmission of cluster members: the state, the commands and the reasons for
+//! rejection.
 //!
-//! # Why no acknowledged commit is lost by a removal
+//! # Why a removal loses no acknowledged commit
 //!
-//! A takeover has to cover every synchronous configuration in force, and nothing else. A member is
-//! removed only while an epoch is active and while it is in no configuration in force, so no
-//! takeover could ever need it. It comes to be in none by the joint change that every change of a
-//! configuration is: the planner puts one without it in force beside the others, and the others end
-//! only once a barrier has shown that W members of the new one have flushed all that was written
-//! before. So whatever the leaving member alone had confirmed is on W others by then. Until that
-//! barrier it counts, and is waited for, like everybody else. The primary itself, which alone has
-//! what an asynchronous configuration acknowledged, is never removed.
+//! A failover must cover every synchronous configuration in force, and nothing else. A member is
+//! removed only while an epoch is active and no configuration in force names it, so no failover can
+//! need it.
+//!
+//! The member leaves the configurations through an ordinary joint change. The planner puts a
+//! configuration without it in force alongside the others. The others end only after a barrier has
+//! shown that W members of the new one have flushed all earlier WAL. By then, every commit that
+//! only the leaving member acknowledged is on W others. Until that barrier, it counts and is waited
+//! for like any other standby.
+//!
+//! The primary is never removed: it alone has the commits acknowledged under an asynchronous
+//! configuration.
 
 use quorate_types::{ClusterName, Epoch, MemberName, NodeName, WallMillis};
 use serde::{Deserialize, Serialize};
 
 use crate::rule::Rule;
 
-/// Most removed names that a cluster remembers; the oldest is forgotten first.
+/// Maximum number of removed member names on record. The oldest is evicted first.
 pub const REMOVED_MAX: usize = 256;
 
-/// A member that is to be removed, and still counts as long as it has to.
+/// A pending removal. The member still counts in quorums for as long as necessary.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Leaving {
-    /// Who asked.
+    /// The requester.
     pub by: String,
-    /// When, by the proposer's wall clock.
+    /// Time of the request, by the proposer's wall clock.
     pub at: WallMillis,
 }
 
-/// A member that was removed. Its agent stops PostgreSQL, keeps the data, and is not registered
-/// again until the operator permits the name.
+/// Record of a removed member. Its agent stops PostgreSQL and keeps the data. The name cannot
+/// register again until the operator permits it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Removed {
-    /// The node that it was bound to.
+    /// The node that the member was bound to.
     pub node: NodeName,
-    /// `host:port` of its PostgreSQL.
+    /// `host:port` of the member's PostgreSQL.
     pub address: String,
-    /// Who asked.
+    /// The requester.
     pub by: String,
-    /// When, by the proposer's wall clock.
+    /// Time of the removal, by the proposer's wall clock.
     pub at: WallMillis,
 }
 
-/// What a command changes of who belongs to a cluster.
+/// A command that changes a cluster's membership.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MembershipChange {
-    /// The member is to leave: it is taken out of the synchronous configurations first.
+    /// Starts a removal. The member first leaves the synchronous configurations.
     BeginRemoval {
         /// The epoch that must be active.
         expect_epoch: Epoch,
-        /// Who.
         member: MemberName,
-        /// Who asks.
+        /// The requester.
         by: String,
     },
-    /// The member stays.
-    AbandonRemoval {
-        /// Who.
-        member: MemberName,
-        /// Why.
-        why: String,
-    },
-    /// The member is in no synchronous configuration any more, and is forgotten.
+    /// Cancels a pending removal.
+    AbandonRemoval { member: MemberName, why: String },
+    /// Removes a member that is no longer in any synchronous configuration.
     FinishRemoval {
         /// The epoch that must be active.
         expect_epoch: Epoch,
-        /// Who.
         member: MemberName,
     },
-    /// A removed name may register again; one that is leaving stays.
+    /// Allows a removed name to register again, or cancels a pending removal.
     Permit {
-        /// Who.
         member: MemberName,
-        /// Who asks.
+        /// The requester.
         by: String,
     },
 }
 
-/// Why a member is not removed, registered, or permitted.
+/// Reason why a member or cluster cannot be removed, registered or readmitted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum MembershipRefusal {
     /// The primary is never removed.
     #[error("{member} is the primary: switch over to another member before it is removed")]
-    Primary {
-        /// Who.
-        member: MemberName,
-    },
-    /// No epoch is active: who holds what is not settled.
+    Primary { member: MemberName },
+    /// No epoch is active, so it is not settled which member holds which commits.
     #[error(
         "the cluster has no active primary now: what each member has to confirm is settled only \
          while there is one"
     )]
     NotActive,
-    /// It is the only one.
     #[error("{member} is the last member of the cluster: remove the cluster instead")]
-    Last {
-        /// Who.
-        member: MemberName,
-    },
-    /// It is to leave already.
+    Last { member: MemberName },
     #[error("{member} is to leave already")]
-    LeavingAlready {
-        /// Who.
-        member: MemberName,
-    },
-    /// Nobody asked for it to leave.
+    LeavingAlready { member: MemberName },
     #[error("{member} is not to leave")]
-    NotLeaving {
-        /// Who.
-        member: MemberName,
-    },
-    /// Nobody could follow the primary, were it lost for good.
+    NotLeaving { member: MemberName },
+    /// No failover would be possible after a permanent loss of the primary.
     #[error(
         "{member} is the last peer of {holder} in epoch {epoch}, which has failsafe, that answers: \
          without it nobody else could ever take over from {holder}"
     )]
     LastPeer {
-        /// Who.
         member: MemberName,
         /// The primary.
         holder: MemberName,
-        /// Its epoch.
+        /// The primary's epoch.
         epoch: Epoch,
     },
-    /// A takeover may need what it holds.
+    /// A failover may need the member's WAL.
     #[error("{member} still counts in a synchronous configuration that is in force")]
-    StillCounts {
-        /// Who.
-        member: MemberName,
-    },
-    /// Too few would be left to confirm commits.
+    StillCounts { member: MemberName },
+    /// Too few standbys would remain to acknowledge commits.
     #[error(
         "without {member} only {left} other members can confirm commits, and write_quorum_min is \
          {floor}"
     )]
     WriteQuorum {
-        /// Who.
         member: MemberName,
-        /// How many others may confirm.
+        /// Number of other members that may acknowledge commits.
         left: u32,
-        /// The least.
+        /// The configured `write_quorum_min`.
         floor: u32,
     },
-    /// Too few others stream to confirm commits in its place.
+    /// Too few other standbys are streaming to acknowledge commits in the member's place.
     #[error(
         "without {member} only {streaming} other members that may confirm commits stream from the \
          primary, and write_quorum_min is {floor}"
     )]
     OthersStream {
-        /// Who.
         member: MemberName,
-        /// How many others stream.
+        /// Number of other members that are streaming.
         streaming: u32,
-        /// The least.
+        /// The configured `write_quorum_min`.
         floor: u32,
     },
-    /// Members of the cluster run.
     #[error("these members run: {}", MemberName::list(members))]
-    MembersRun {
-        /// Who.
-        members: Vec<MemberName>,
-    },
-    /// Members of the cluster were not heard of just now.
+    MembersRun { members: Vec<MemberName> },
+    /// Some members have no recent report and may be running.
     #[error("these members have not reported just now, and may run: {}", MemberName::list(members))]
-    MembersSilent {
-        /// Who.
-        members: Vec<MemberName>,
-    },
-    /// The cluster is led, or it is not proven that its last primary has stopped.
+    MembersSilent { members: Vec<MemberName> },
+    /// The cluster has a primary, or its last primary's stop is not proven.
     #[error("member {member} was granted {epoch}, and has not proved that it stopped")]
-    NotStopped {
-        /// Who.
-        member: MemberName,
-        /// In which epoch.
-        epoch: Epoch,
-    },
-    /// It was removed.
+    NotStopped { member: MemberName, epoch: Epoch },
     #[error(
         "member {member} was removed from this cluster: permit it again with `hactl member add \
          {member}`"
     )]
-    Removed {
-        /// Who.
-        member: MemberName,
-    },
-    /// Nothing forbids it.
+    Removed { member: MemberName },
+    /// The name was not removed, so it needs no permission.
     #[error(
         "{member} was not removed: it needs no permission. Name it in a [[member]] of its node's \
          configuration, and it registers by itself"
     )]
-    NothingToPermit {
-        /// Who.
-        member: MemberName,
-    },
-    /// It is a member.
+    NothingToPermit { member: MemberName },
     #[error("{member} is a member already")]
-    MemberAlready {
-        /// Who.
-        member: MemberName,
-    },
-    /// The cluster was removed.
+    MemberAlready { member: MemberName },
     #[error(
         "cluster {cluster} was removed: create it again with `hactl cluster create {cluster}` before \
          members register"
     )]
-    ClusterRemoved {
-        /// Which.
-        cluster: ClusterName,
-    },
-    /// The cluster exists.
+    ClusterRemoved { cluster: ClusterName },
     #[error("there is a cluster named {cluster} already")]
-    ClusterExists {
-        /// Which.
-        cluster: ClusterName,
-    },
+    ClusterExists { cluster: ClusterName },
 }
 
 impl MembershipRefusal {
-    /// The rule that it is.
     pub fn rule(&self) -> Rule {
         match self {
             Self::Primary { .. } => rule!("member.remove-standby"),

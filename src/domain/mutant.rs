@@ -1,35 +1,35 @@
-//! Rules of the protocol that can be taken away, one at a time, to show what each is for.
+//! Mutants: protocol rules that can be disabled one at a time, to show that each is necessary.
 //!
-//! Only the model checker and the simulator can: without their own compiler flag [`without`] is
-//! `false`, constant, and costs nothing. The production build has no such flag, and no way to set
-//! one.
+//! Only the model checker and the simulator can disable a rule. Without their compiler flag,
+//! [`without`] is constant `false` and costs nothing. The production build has no such flag and no
+//! way to set one.
 //!
-//! Some rules are kept by what stands behind an interface (PostgreSQL, the guard, the disk). Those
-//! are taken away in the model that stands there in a simulation; they are listed here all the
-//! same, so that there is one list.
+//! Some rules are enforced behind an interface (PostgreSQL, the guard, the disk). The simulation
+//! disables those in its model of that component. They are listed here too, so that there is one
+//! list.
 
-/// A rule that is left out.
+/// A protocol rule to disable. Each variant describes the resulting faulty behavior.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Mutant {
-    /// A stop that was reported may be run again.
+    /// An epoch may run again after its stop was reported.
     StopNotFinal,
-    /// A new leader's ledger does not begin with a full window.
+    /// A new leader does not wait a full lease period from its election.
     NoFullWindow,
     /// A grant replaces the synchronous configurations in force.
     GrantReplacesSyncs,
-    /// A record of a later epoch does not cover a configuration.
+    /// A WAL record of a later epoch does not cover a configuration.
     NoCoverageByRecord,
     /// The holder of any epoch covers every configuration.
     AnyHolderCovers,
-    /// The loosest mixture of two configurations of an epoch need not be covered.
+    /// The weakest combination of two configurations of an epoch need not be covered.
     NoMixture,
-    /// A log with an epoch that the lineage does not have is taken for a prefix.
+    /// WAL with an epoch that is not in the lineage is treated as a prefix.
     ForeignEpochIsPrefix,
-    /// A copy counts as soon as it is finished.
+    /// A clone counts in quorums as soon as it is finished.
     CopyCountsAtOnce,
-    /// A data directory that is being replaced counts.
+    /// A data directory that is being replaced counts in quorums.
     ReplacedCounts,
-    /// Candidates are ordered by position alone.
+    /// Candidates are ranked by LSN alone.
     OrderByPosition,
     /// A change of the synchronous configuration replaces the old one at once.
     NoJointChange,
@@ -37,7 +37,7 @@ pub enum Mutant {
     NoCompareAndSet,
     /// A grant needs no read quorum.
     NoReadQuorum,
-    /// A standby that is sealed may go on taking WAL of an older epoch.
+    /// A sealed standby may keep receiving WAL of an older epoch.
     NoSeal,
     /// A primary opens for writes without a barrier.
     NoBarrier,
@@ -45,38 +45,40 @@ pub enum Mutant {
     ChangeEndsUnconfirmed,
     /// A configuration ends as soon as an epoch with another one is granted and none is changing.
     OlderIsImplied,
-    /// The member of a closed epoch counts as its holder only where it knew of the grant.
+    /// The grantee of a closed epoch counts as its holder only if it knew of the grant.
     GranteeIsNoHolder,
-    /// A member that counts in a synchronous configuration is removed all the same.
+    /// A member is removed although it is in a synchronous configuration.
     CountingMemberLeaves,
-    /// A diverged member gives its data up before the new primary is active, whoever waits for it.
+    /// A diverged member discards its data before the new primary is active, even if a failover
+    /// still needs it.
     RewindAtOnce,
     /// Members promote without a lease.
     NoLease,
-    /// An expiry that another leadership judged is believed.
+    /// A lease expiry that was determined in another Raft term is accepted.
     ExpiryOfAnyTerm,
-    /// A stop is believed whatever guard it is of.
+    /// A proof of stop is accepted from any guard instance.
     ProofOfAnyGuard,
     /// A renewal that was not answered yet does not count in the leader's ledger.
     PendingNotCounted,
-    /// A leader waits for the length of a lease by its own clock, as if all clocks were equal.
+    /// The leader waits exactly one lease by its own clock, as if all clocks ran at the same rate.
     NoClockFactor,
-    /// The holder does not look at the clock before it acts.
+    /// The holder does not check the clock before it acts.
     LeaseNeverEnds,
-    /// Any life of a member's guard may run the epoch that was granted to one of them.
+    /// Any guard instance of a member may run an epoch that was granted to another instance.
     GuardNotCompared,
     /// A primary opens for writes before it is active.
     OpensBeforeActive,
-    /// A primary opens for writes with the newest configuration, not with the one that it has
-    /// confirmed.
+    /// A primary opens for writes with the newest configuration, not with the one that its barrier
+    /// used.
     OpensWithNewest,
-    /// A member whose log has diverged follows all the same.
+    /// A member with diverged WAL streams anyway.
     FollowsDiverged,
-    /// What a standby said when it was sealed for an older epoch counts for the next one.
+    /// A standby's seal for an older epoch counts for the next one.
     OldSealCounts,
-    /// An early takeover looks at the newest synchronous configuration, not at all in force.
+    /// An early failover checks only the newest synchronous configuration, not all that are in
+    /// force.
     NewestIsSilenced,
-    /// A primary that waits for no standby is taken for one that acknowledges nothing any more.
+    /// An asynchronous primary is treated as unable to acknowledge commits.
     AsyncIsSilenced,
     /// A primary that no standby can connect to stays primary while it renews its lease.
     UnreachablePrimaryKept,
@@ -91,44 +93,44 @@ pub enum Mutant {
     /// A standby catches up from a member although its own WAL has diverged from that member's.
     CatchUpDiverged,
 
-    // ---- the Raft part ----
-    /// A leader that restarts leads on without an election.
+    // ---- Raft ----
+    /// A restarted leader resumes leading without an election.
     LeaderRestored,
     /// A vote is given before it is on disk.
     VoteNotSynced,
-    /// Entries of the log are reported as stored before they are on disk.
+    /// Raft log entries are reported as stored before they are on disk.
     AppendNotSynced,
     /// A controller whose store was wiped takes part again under its old identity.
     OtherStoreAdmitted,
-    /// A Pre-Vote is taken for granted without asking anybody.
+    /// A Pre-Vote is treated as granted without asking the other controllers.
     PreVoteGranted,
-    /// No quorum confirms that a controller still leads before it answers.
+    /// A controller replies without a quorum confirming that it is still the leader.
     BarrierSkipped,
-    /// A read barrier answers those, too, who came after it had begun.
+    /// A read barrier also serves requests that arrived after it started.
     BarrierShared,
-    /// The leader does not resend its log to a follower that was reverted to a snapshot.
+    /// The leader does not resend its Raft log to a follower that was reverted to a snapshot.
     RevertedNotResent,
     /// A reverted controller votes for a candidate that lacks committed entries.
     RevertedVotes,
     /// A late reply to an earlier heartbeat confirms a read barrier.
     LateReplyConfirms,
 
-    // ---- controller, agent and session ----
-    /// A leadership counts leases from the beginning of the one that the node had before.
+    // ---- controller, agent and RPC ----
+    /// A re-elected leader counts leases from the start of its previous term.
     LedgerKept,
-    /// The agent counts a lease from when it hears of it, not from before it asked.
+    /// The agent counts a lease from the reply, not from before the request.
     LeaseFromAnswer,
-    /// The agent takes a grant that it learns of for a first lease.
+    /// The agent treats a grant that it learns of as a first lease.
     GrantIsLease,
-    /// No renewal moves the kernel's timer in the guard.
+    /// Renewals do not move the guard's kernel timer.
     GuardNotArmed,
-    /// The end of the postmaster is taken for that of its whole process tree.
+    /// The exit of the postmaster is taken as proof that its whole process tree has exited.
     DeathIsProof,
-    /// It is not recorded that a data directory is being replaced.
+    /// The replacement of a data directory is not recorded.
     ReplacingNotMarked,
     /// A primary that hangs keeps its lease.
     FrozenKeepsLease,
-    /// An agent asks none but the controller that it asked first.
+    /// An agent contacts only the first controller that it tried.
     AsksOneController,
     /// Replies that take longer than a fixed timeout are discarded.
     LateReplyDropped,
@@ -136,34 +138,35 @@ pub enum Mutant {
     NoForwarding,
 
     // ---- failsafe ----
-    /// A primary goes on by its peers though one of them has not promised.
+    /// A primary extends its lease although one of its peers has not promised.
     PeerMissing,
-    /// A peer takes part in a grant within its promise.
+    /// A peer takes part in a grant while its promise is still in force.
     PromiseNotKept,
-    /// An agent that starts takes part at once, as if nothing had been promised before.
+    /// A restarted agent takes part in a grant immediately, as if it had promised nothing.
     PromiseForgotten,
-    /// Any sealed member ends what peers may keep, also one that was no peer.
+    /// Any sealed member shows that the failsafe promises have lapsed, even one that was not a
+    /// peer.
     AnyMemberIsPeer,
-    /// The members that the cluster began with are asked, not those that were there at the grant.
+    /// The primary asks the cluster's initial members, not the members at the time of the grant.
     OldPeersAsked,
 
     // ---- behind the agent's interface to the database ----
-    /// The guard's timer counts CLOCK_MONOTONIC, which stands still while a machine is suspended.
+    /// The guard's timer uses CLOCK_MONOTONIC, which stops while a machine is suspended.
     GuardCountsMonotonic,
-    /// PostgreSQL opens again by itself after a crash (`restart_after_crash`).
+    /// PostgreSQL restarts automatically after a crash (`restart_after_crash`).
     ReopensAfterCrash,
-    /// The synchronous names are set after the promotion instead of before.
+    /// `synchronous_standby_names` is set after the promotion instead of before.
     NamesAfterPromotion,
-    /// A promotion takes the next free timeline, not that of its epoch, and nobody looks.
+    /// A promotion takes the next free timeline, not that of its epoch, and this is not checked.
     TimelineNotEpoch,
     /// A barrier does not wait until every walsender has the new configuration.
     WalsendersNotRefreshed,
-    /// The epoch that a standby followed is taken for that of its last record.
+    /// The epoch that a standby followed is used in place of the epoch of its last WAL record.
     FollowedEpochCounts,
     /// The member's record is not synced before it is acted on.
     RecordNotSynced,
 
-    // ---- two witnesses of one fact ----
+    // ---- cross-checks of two reports ----
     /// A member counts although it cannot replay all WAL that it has flushed.
     UnreadableWalCounts,
     /// A member counts although its WAL ends before an LSN that it was known to have flushed.
@@ -172,7 +175,7 @@ pub enum Mutant {
     CloneCounts,
 }
 
-/// Whether this build can leave rules out.
+/// Whether this build can disable rules.
 pub const CAN_BE_LEFT_OUT: bool = cfg!(feature = "mutants");
 
 #[cfg(feature = "mutants")]
@@ -180,19 +183,19 @@ mod switch {
     use super::Mutant;
     use std::sync::atomic::{AtomicU8, Ordering};
 
-    /// The number of the rule that is left out, plus one; 0 for none.
+    /// Discriminant of the disabled rule plus one; 0 for none.
     static ACTIVE: AtomicU8 = AtomicU8::new(0);
 
     fn number(mutant: Mutant) -> u8 {
         mutant as u8 + 1
     }
 
-    /// Leaves a rule out from here on, in the whole process; `None` puts it back.
+    /// Disables a rule for the whole process. `None` enables all rules again.
     pub fn leave_out(mutant: Option<Mutant>) {
         ACTIVE.store(mutant.map_or(0, number), Ordering::SeqCst);
     }
 
-    /// Whether this rule is left out.
+    /// Whether this rule is disabled.
     pub fn without(mutant: Mutant) -> bool {
         ACTIVE.load(Ordering::Relaxed) == number(mutant)
     }
@@ -201,7 +204,7 @@ mod switch {
 #[cfg(feature = "mutants")]
 pub use switch::{leave_out, without};
 
-/// Whether this rule is left out: never.
+/// Whether this rule is disabled: never in this build.
 #[cfg(not(feature = "mutants"))]
 #[inline(always)]
 pub const fn without(_: Mutant) -> bool {

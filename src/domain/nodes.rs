@@ -1,15 +1,9 @@
-//! The nodes of the control plane: who votes, who is on the way in or out, and who ever was.
+//! Control plane membership: voters, learners, the pending node change, and removed nodes.
 //!
-//! Owns the replicated part that belongs to no cluster. What the Raft group has agreed on as its
-//! membership comes in through [`Nodes::note_membership`], which every node calls for the same
-//! entry of the log; what an operator asks for comes in as a [`NodesCommand`]. A node id is used
-//! once: `next_id` is above every id that was ever in a membership or handed out.
-//!
-//! ```text
-//!   anew    a new generation begins with one node
-//!   rules   what a command may change
-//!   step    what the leader does next for the change that is under way
-//! ```
+//! This is the replicated state that belongs to no cluster. Committed Raft memberships arrive
+//! through [`Nodes::note_membership`], which every node calls for the same Raft log entry. Operator
+//! requests arrive as a [`NodesCommand`]. Node IDs are never reused: `next_id` is above every ID
+//! that was ever in a membership or assigned.
 
 mod anew;
 mod rules;
@@ -25,109 +19,102 @@ use serde::{Deserialize, Serialize};
 pub use rules::{NodesRejection, apply};
 pub use step::{Group, LAG_ENTRIES_MAX, Step, next_step, waiting};
 
-/// Most nodes of the control plane, learners included: more voters make every decision slower, and
-/// survive no more than anybody needs.
+/// Maximum number of control plane nodes, including learners. More voters would slow down every
+/// decision without adding useful fault tolerance.
 pub const NODES_MAX: usize = 9;
-/// Most removed nodes that are remembered by name. Their ids are never used again in any case.
+/// Maximum number of removed nodes remembered by name. Their IDs are never reused regardless.
 const REMOVED_MAX: usize = 256;
-/// Most events that are kept.
+/// Maximum number of events in the node history.
 pub const NODE_EVENTS_MAX: usize = 200;
 
-/// What is agreed on about the nodes of the control plane.
+/// Replicated state of the control plane's nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Nodes {
-    /// The next id that may be handed out: every smaller one is used, for ever. 0 before the first
-    /// membership is applied.
+    /// Next assignable node ID; all smaller IDs are permanently used. 0 until the first membership
+    /// is applied.
     #[serde(default)]
     pub next_id: NodeId,
-    /// The membership that was applied last: voters and learners.
+    /// Voters and learners of the last applied membership.
     #[serde(default)]
     pub members: BTreeMap<NodeId, Node>,
-    /// Whether two sets of voters are in force: the membership changes just now.
+    /// Whether the membership is in joint consensus (two voter sets).
     #[serde(default)]
     pub joint: bool,
-    /// The change under way, at most one.
+    /// Node change in progress.
     #[serde(default)]
     pub change: Option<NodeChange>,
-    /// Nodes that were removed, by id; bounded, the oldest go first.
+    /// Removed nodes by ID. Bounded; the oldest are evicted first.
     #[serde(default)]
     pub removed: BTreeMap<NodeId, Removed>,
-    /// What happened, oldest first; bounded by [`NODE_EVENTS_MAX`].
+    /// Node events, oldest first; bounded by [`NODE_EVENTS_MAX`].
     #[serde(default)]
     pub history: VecDeque<NodeEvent>,
-    /// Number of the next event.
+    /// ID of the next event.
     #[serde(default)]
     pub next_event: u64,
 }
 
-/// A controller of the group, as others are told of it.
+/// Identity and address of a controller, as advertised to other nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Controller {
-    /// Its id in the Raft group.
+    /// Raft node ID.
     pub id: NodeId,
-    /// Its node's name.
+    /// Node name.
     pub name: String,
-    /// Where it is asked, `host:port`.
+    /// Address as `host:port`.
     pub address: String,
 }
 
-/// A node of the Raft group.
+/// A voter or learner of the Raft group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// Its name.
     pub name: String,
-    /// Where it listens for the others, `host:port`.
+    /// Listen address for other nodes, as `host:port`.
     pub address: String,
-    /// Whether it votes; a learner only follows the log.
+    /// Whether the node votes. A learner only replicates the Raft log.
     pub voter: bool,
 }
 
-/// A node that was removed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Removed {
-    /// Its name.
     pub name: String,
-    /// When it was decided, by the proposer's wall clock.
+    /// Time of the removal decision, by the proposer's wall clock.
     pub at: WallMillis,
 }
 
-/// A change of the nodes, decided and not yet done. The leader carries it on, whoever leads.
+/// A committed but unfinished node change. Any later leader continues it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeChange {
-    /// This node comes in: as a learner, then as a voter.
+    /// Adds a node, first as a learner and then as a voter.
     Add {
-        /// Its id, never used before.
+        /// Previously unused node ID.
         id: NodeId,
-        /// Its name.
         name: NodeName,
         /// `host:port`.
         address: String,
-        /// After this, by the leader's wall clock, it is given up where it does not vote yet.
+        /// Deadline, by the leader's wall clock. The addition is aborted if the node is not a voter
+        /// by then.
         expires_at: WallMillis,
-        /// Who asked.
+        /// User who requested the change.
         by: String,
     },
-    /// This node goes.
+    /// Removes a node.
     Remove {
-        /// Which.
         id: NodeId,
-        /// Its name.
         name: String,
-        /// Who asked, or why.
+        /// User who requested the change, or the reason for it.
         by: String,
     },
 }
 
 impl NodeChange {
-    /// Which node.
     pub fn id(&self) -> NodeId {
         match self {
             Self::Add { id, .. } | Self::Remove { id, .. } => *id,
         }
     }
 
-    /// Its name.
     pub fn name(&self) -> &str {
         match self {
             Self::Add { name, .. } => name.as_str(),
@@ -136,90 +123,75 @@ impl NodeChange {
     }
 }
 
-/// A command about the nodes.
+/// A Raft command that changes the control plane's nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodesCommand {
-    /// When it was proposed, by the proposer's wall clock.
+    /// Proposal time, by the proposer's wall clock.
     pub nodes_at: WallMillis,
-    /// Who asks, or why.
+    /// User who requested the command, or the reason for it.
     pub by: String,
-    /// What to do.
     pub act: NodesAct,
 }
 
-/// What a command about the nodes does.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodesAct {
-    /// Begins to add a node.
+    /// Starts adding a node.
     Add {
-        /// Its id: the next one.
+        /// Next free node ID.
         id: NodeId,
-        /// Its name.
         name: NodeName,
         /// `host:port`.
         address: String,
-        /// When it is given up.
+        /// Deadline after which the addition is aborted.
         expires_at: WallMillis,
     },
-    /// Begins to remove a node, or gives up the one that is being added.
-    Remove {
-        /// Which.
-        id: NodeId,
-    },
-    /// Keeps a voter after all, while its removal has not begun in the group.
-    Keep {
-        /// Which.
-        id: NodeId,
-    },
-    /// Gives up a node that was to be added and did not come in time.
-    Expire {
-        /// Which.
-        id: NodeId,
-    },
+    /// Starts removing a node, or aborts its pending addition.
+    Remove { id: NodeId },
+    /// Cancels the removal of a voter, if the Raft membership change has not started.
+    Keep { id: NodeId },
+    /// Aborts the addition of a node that did not join in time.
+    Expire { id: NodeId },
 }
 
-/// Something that happened to the nodes.
+/// An entry of the node history.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeEvent {
-    /// Number, growing by one.
+    /// Sequential event ID.
     pub id: u64,
-    /// When it was decided, by the proposer's wall clock: for people. 0 where only the log knows.
+    /// Decision time by the proposer's wall clock, for display only. 0 if the event comes from a
+    /// Raft membership entry and no time is known.
     pub at: WallMillis,
-    /// Which node.
     pub node: NodeId,
-    /// Its name.
+    /// Node name.
     pub name: String,
-    /// What.
     pub kind: NodeEventKind,
 }
 
-/// What can happen to a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeEventKind {
-    /// It is to be added.
+    /// The addition of the node started.
     AddStarted {
-        /// Its address.
         address: String,
-        /// Who asked.
+        /// User who requested the addition.
         by: String,
     },
-    /// It votes.
+    /// The node became a voter.
     Added,
-    /// It is to be removed.
+    /// The removal of the node started.
     RemoveStarted {
-        /// Who asked.
+        /// User who requested the removal.
         by: String,
     },
-    /// It is no node of the control plane any more, and never will be under this id.
+    /// The node left the control plane and can never rejoin with this ID.
     Removed,
-    /// It stays after all.
+    /// The removal was canceled.
     Kept {
-        /// Who asked.
+        /// User who canceled the removal.
         by: String,
     },
-    /// It did not come in time, and is given up.
+    /// The addition was aborted because the node did not join in time.
     Expired,
 }
 
@@ -239,31 +211,32 @@ impl std::fmt::Display for NodeEventKind {
 }
 
 impl Nodes {
-    /// The smallest id that may be handed out, given the members of the group as this node knows
-    /// them: the state may be of a version that did not note memberships.
+    /// Returns the smallest assignable node ID. `group` lists the locally known Raft members,
+    /// because the state may come from a version that did not record memberships.
     pub fn free_id(&self, group: impl Iterator<Item = NodeId>) -> NodeId {
         let highest = group.chain(self.members.keys().copied()).max().unwrap_or(0);
         self.next_id.max(highest.saturating_add(1)).max(1)
     }
 
-    /// Whether it was decided that this id goes, or was given up before it came in.
+    /// Checks whether the node's removal was decided, or its addition was aborted.
     pub fn is_removed(&self, id: NodeId) -> bool {
         self.removed.contains_key(&id)
     }
 
-    /// Whether it is gone: the membership without it is agreed on. Until then it still counts.
+    /// Checks whether a membership without the removed node is committed. Until then it still
+    /// counts.
     pub fn is_gone(&self, id: NodeId) -> bool {
         self.is_removed(id) && !self.members.contains_key(&id)
     }
 
-    /// The nodes that an agent or a client can ask: the voters.
+    /// Returns the voters, which are the nodes that agents and clients can contact.
     pub fn voters(&self) -> impl Iterator<Item = (&NodeId, &Node)> {
         self.members.iter().filter(|(_, node)| node.voter)
     }
 
-    /// Takes a membership in that the log has agreed on. `configs` are its sets of voters, more
-    /// than one while it changes; `nodes` all members with name and address. A change that it
-    /// completes is done.
+    /// Applies a committed Raft membership and finishes the pending change if this completes it.
+    /// `configs` holds the voter sets (more than one during joint consensus); `nodes` holds the
+    /// name and address of every member.
     pub fn note_membership(
         &mut self,
         configs: &[BTreeSet<NodeId>],
@@ -292,8 +265,8 @@ impl Nodes {
             }
             _ => {}
         }
-        // Whoever is out is out for ever, also where it was to be kept and the change of the
-        // membership had been proposed before that.
+        // A node that left the membership is removed permanently, even if its removal was canceled
+        // after the membership change had been proposed.
         for (id, node) in before {
             if !self.members.contains_key(&id) && !self.is_removed(id) {
                 let at = self.history.back().map_or(WallMillis(0), |last| last.at);
@@ -303,7 +276,7 @@ impl Nodes {
         }
     }
 
-    /// The node that is being removed is gone.
+    /// Completes the pending removal.
     fn finish_removal(&mut self, at: WallMillis) {
         let Some(NodeChange::Remove { id, name, .. }) = self.change.take() else { return };
         self.record(at, id, name, NodeEventKind::Removed);
@@ -312,7 +285,7 @@ impl Nodes {
     fn record(&mut self, at: WallMillis, node: NodeId, name: String, kind: NodeEventKind) {
         let id = self.next_event.max(1);
         self.next_event = id + 1;
-        // What the log alone knows happened no earlier than what was decided before it.
+        // Membership entries carry no time, so never date an event before the previous one.
         let at = at.max(self.history.back().map_or(at, |last| last.at));
         self.history.push_back(NodeEvent { id, at, node, name, kind });
         while self.history.len() > NODE_EVENTS_MAX {

@@ -1,5 +1,5 @@
-//! What agents report, and what the leader makes of it. Observations live in the leader's memory
-//! and are never agreed on: only decisions are.
+//! Agent reports and the state that the leader derives from them. Observations live in the leader's
+//! memory and are never replicated; only decisions are.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,12 +27,12 @@ use crate::specification::SettingsReport;
 use crate::state::{CloseReason, ClusterState, Stage};
 use crate::sync::SyncConfig;
 
-/// A sealed member: it takes no WAL of an epoch below its promise, and its position is final.
+/// State of a sealed member: it accepts no WAL from an epoch below its promise, and its LSN is
+/// final.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sealed {
-    /// Who.
     pub member: MemberName,
-    /// In which life of its guard.
+    /// Guard incarnation in which the member was sealed.
     pub guard: GuardId,
     /// The epoch that it has durably promised.
     pub promised: Epoch,
@@ -40,9 +40,9 @@ pub struct Sealed {
     pub wal_epoch: Epoch,
     /// The end of its flushed WAL.
     pub lsn: Lsn,
-    /// The highest epoch that it held as primary, its data untouched since; 0 for none.
+    /// Highest epoch in which it was primary, if its data is unchanged since; otherwise 0.
     pub held: Epoch,
-    /// Where each epoch of its log begins.
+    /// Start LSN of each epoch in its WAL.
     pub lineage: Lineage,
     /// Set by the leader to rank it last among equals: its disk is full, its promotion failed, or a
     /// readiness check fails.
@@ -51,83 +51,85 @@ pub struct Sealed {
 }
 
 impl Sealed {
-    /// The end of its WAL, in the order in which candidates are compared.
+    /// Returns the end of its WAL as the key by which candidates are compared.
     pub fn end(&self) -> (Epoch, Lsn) {
         let by_position = mutant::without(Mutant::OrderByPosition);
         (if by_position { Epoch(0) } else { self.wal_epoch }, self.lsn)
     }
 }
 
-/// What an agent reports of its member.
+/// An agent's status report for one member.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Report {
-    /// The life of the guard that is running, if one is.
+    /// Incarnation of the running guard, if any.
     pub guard: Option<GuardId>,
-    /// Of one run of the agent reports are numbered, so that a late one is known.
+    /// Sequence number within one agent run, used to detect out-of-order reports.
     pub sequence: Sequence,
-    /// The highest epoch that the member has durably ended: it never runs it again.
+    /// Highest epoch that the member has durably ended and will never run again.
     pub ended: Epoch,
-    /// The latest lives of its guard whose process trees were proven empty.
+    /// Most recent guard incarnations whose process trees were proven empty.
     #[serde(default)]
     pub emptied: Vec<GuardId>,
     /// The highest epoch that the member has durably promised.
     #[serde(default)]
     pub promised: Epoch,
-    /// Whether that end was a crash of PostgreSQL.
+    /// Whether the epoch in `ended` ended with a PostgreSQL crash.
     pub crashed: bool,
-    /// What lies in the data directory.
+    /// State of the data directory.
     pub data: Data,
-    /// What the member is doing.
+    /// Current activity of the member.
     pub condition: Condition,
-    /// How its process tree would be killed.
+    /// Method that would be used to kill its process tree.
     pub fencing: Fencing,
-    /// What is wrong, for a person; empty where nothing is.
+    /// Human-readable problem descriptions.
     #[serde(default)]
     pub problems: Vec<String>,
-    /// Alarms that hold.
+    /// Active alarms.
     #[serde(default)]
     pub alarms: Vec<Alarm>,
-    /// The newest notices of this run of the agent.
+    /// Most recent notices of this agent run.
     #[serde(default)]
     pub notices: Vec<Notice>,
-    /// Room on the member's file systems.
+    /// Disk space on the member's file systems.
     #[serde(default)]
     pub disks: Disks,
-    /// Data directories that were replaced and kept.
+    /// Old data directories that were set aside when they were replaced.
     #[serde(default)]
     pub aside: Vec<Aside>,
-    /// What PostgreSQL runs with of the specification.
+    /// Settings from the spec that PostgreSQL is running with.
     #[serde(default)]
     pub settings: SettingsReport,
-    /// The life of an adopted cluster that the member's record is of; 0 for none.
+    /// Incarnation of the adopted cluster that the member's record belongs to; 0 for none.
     #[serde(default)]
     pub life: u64,
-    /// The last operation by which its data was copied anew; 0 for none.
+    /// ID of the last operation that reinitialized its data; 0 for none.
     #[serde(default)]
     pub copied_for: u64,
-    /// The last operation by which its configuration was read again.
+    /// Result of the last configuration reload operation.
     #[serde(default)]
     pub reloaded: Option<Reloaded>,
-    /// What is known of data that was restored for the last operation by which it is to take over.
+    /// State of the restored data for the last restore operation that is to make this member
+    /// primary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored: Option<Restored>,
-    /// What runs there. Nothing is decided by it.
+    /// Software versions and clock of the node. Informational only.
     #[serde(default)]
     pub about: About,
-    /// What it knows of the archive, whoever said it first; `None` where nothing is archived.
+    /// WAL archive progress known to this member, possibly learned from others; `None` without
+    /// archiving.
     #[serde(default)]
     pub archived: Option<Archived>,
-    /// How far it has replayed, while it is to be sealed and does not rest yet: it works on what it
-    /// has, and is neither missing nor stuck.
+    /// Replay LSN while a seal is pending and replay is still advancing. Shows that the member is
+    /// neither missing nor stuck.
     #[serde(default)]
     pub replaying: Option<Lsn>,
-    /// How it serves its clients.
     #[serde(default)]
     pub service: Service,
-    /// Slots that clients use, or could if it were the primary: [`CLIENT_SLOTS_MAX`] at most.
+    /// Replication slots that clients use, or could use after a promotion; at most
+    /// [`CLIENT_SLOTS_MAX`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub slots: Vec<ClientSlot>,
-    /// On a primary: the oldest transaction of a client that has been open for a while.
+    /// On a primary: the oldest long-running client transaction.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub oldest: Option<OpenTransaction>,
     /// On a standby: the network paths that it has tested.
@@ -139,24 +141,22 @@ pub struct Report {
     /// On a primary: the first few unlogged tables, as `database.schema.table`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unlogged_tables: Vec<String>,
-    /// What it knows of the cluster's backups; `None` where there are none.
+    /// Backup coverage known to this member; `None` if the cluster has no backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backups: Option<Coverage>,
 }
 
-/// So many slots of clients are reported.
+/// Maximum number of client slots in a report.
 pub const CLIENT_SLOTS_MAX: usize = 128;
 
-/// A replication slot that is no member's: a backup tool's, or a logical consumer's.
+/// A replication slot that belongs to a backup tool or logical consumer, not to a member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientSlot {
-    /// Its name.
     pub name: String,
-    /// Whether it is a logical one.
     #[serde(default)]
     pub logical: bool,
-    /// On a primary: whether standbys make a copy of it. On a standby: whether it would serve its
-    /// client there.
+    /// On a primary: whether the slot is synchronized to standbys. On a standby: whether its client
+    /// could use it there.
     #[serde(default)]
     pub copied: bool,
 }
@@ -167,17 +167,16 @@ impl std::fmt::Display for ClientSlot {
     }
 }
 
-/// How a server serves its clients, as its agent finds.
+/// A server's availability to clients, as observed by its agent.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {
-    /// Whether a new session was let in when that was last tried, with all that the sessions of
-    /// clients begin with.
+    /// Whether the last test connection succeeded, including the startup work of a client session.
     #[serde(default)]
     pub welcomes: bool,
-    /// Whether every client is refused, for a reason that lies with this server.
+    /// Whether all clients are refused for a reason local to this server.
     #[serde(default)]
     pub barred: bool,
-    /// Whether it gets ready to stop in order, or does so, and gets on with it.
+    /// Whether the server is preparing for or performing a clean shutdown, and is making progress.
     #[serde(default)]
     pub readies: bool,
 }
@@ -199,109 +198,103 @@ pub struct AbandonedCopy {
     pub error: String,
 }
 
-/// What became of a reload.
+/// Result of a configuration reload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reloaded {
-    /// By which operation.
+    /// The operation's ID.
     pub operation: u64,
-    /// What PostgreSQL found wrong, for a person; empty where nothing is.
+    /// Human-readable errors that PostgreSQL reported; empty on success.
     pub problem: String,
 }
 
-/// Restored data of a member.
+/// State of a member's restored data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restored {
-    /// By which operation it is to take over.
+    /// ID of the restore operation.
     pub operation: u64,
-    /// Whether it is in the place of the member's data.
+    /// Whether the restored data has replaced the member's data directory.
     pub placed: bool,
-    /// Why it cannot take over, for a person; empty where it can.
+    /// Human-readable reason why the data cannot become primary; empty if it can.
     pub problem: String,
 }
 
-/// What runs on a member's node, for people.
+/// Software versions and clock of a member's node, for display.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct About {
-    /// Version of `hanode`; empty where not known.
+    /// Version of `hanode`; empty if unknown.
     #[serde(default)]
     pub hanode: String,
-    /// Version of PostgreSQL's programs, such as "15.6"; empty where not known.
+    /// Version of the PostgreSQL binaries, such as "15.6"; empty if unknown.
     #[serde(default)]
     pub postgresql: String,
-    /// The node's wall clock when it reported; 0 where not known.
+    /// The node's wall clock at the time of the report; 0 if unknown.
     #[serde(default)]
     pub wall: WallMillis,
-    /// The highest level of features that it knows.
+    /// Highest feature level that the node supports.
     #[serde(default)]
     pub level: Level,
 }
 
-/// The number of a report.
+/// Sequence number of a report.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sequence {
-    /// Which run of the agent: any number that no other run has.
+    /// Unique ID of the agent run.
     pub run: u64,
-    /// Which report of that run.
+    /// Report number within that run.
     pub number: u64,
 }
 
-/// What lies in a data directory.
+/// State of a data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Data {
-    /// Not looked at, or could not be.
+    /// Not inspected yet, or the inspection failed.
     Unknown,
-    /// Nothing.
     Empty,
-    /// A data directory.
     Present {
-        /// Whose.
         system_id: SystemId,
     },
-    /// A data directory that is being made or replaced, or was left half-way.
+    /// The directory is being created or replaced, or that was interrupted.
     Incomplete,
 }
 
-/// What a member is doing.
+/// Current activity of a member.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Condition {
-    /// Not known: a probe failed or timed out.
+    /// A probe failed or timed out.
     Unknown,
-    /// PostgreSQL does not run.
+    /// PostgreSQL is not running.
     Down,
-    /// PostgreSQL starts or recovers.
+    /// PostgreSQL is starting or recovering.
     Starting,
-    /// `initdb` runs.
+    /// `initdb` is running.
     Initialising,
     /// `initdb` failed.
     BootstrapFailed {
-        /// Why.
         why: String,
     },
-    /// PostgreSQL does not run, and its data is that of a server that may be adopted.
+    /// PostgreSQL is not running, and its data directory can be adopted.
     Adoptable(Adoptable),
-    /// A rewind runs.
+    /// A rewind is running.
     Rewinding,
-    /// A base backup runs.
+    /// A base backup is running.
     Cloning {
-        /// From whom.
         source: MemberName,
         /// Bytes received.
         done_bytes: u64,
-        /// Bytes expected; 0 where not known yet.
+        /// Bytes expected; 0 if not known yet.
         total_bytes: u64,
     },
-    /// A standby.
     Standby(StandbyView),
-    /// A primary, or one on its way to be.
+    /// A primary, or a member that is being promoted.
     Primary(PrimaryView),
 }
 
-/// What is seen of a standby.
+/// Reported state of a standby.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct StandbyView {
-    /// The epoch whose primary it follows, and streams from; `None` while it does not stream.
+    /// Epoch of the primary that it streams from; `None` while it is not streaming.
     pub streaming: Option<Epoch>,
     /// End of the WAL that it has replayed.
     pub replay: Lsn,
@@ -309,50 +302,47 @@ pub struct StandbyView {
     pub flushed: Lsn,
     /// The epoch of its last flushed WAL record, as far as known.
     pub wal_epoch: Epoch,
-    /// The highest epoch that it held as primary, its data untouched since; 0 for none.
+    /// Highest epoch in which it was primary, if its data is unchanged since; otherwise 0.
     pub held: Epoch,
     /// Set while it is sealed.
     pub sealed: Option<Sealed>,
-    /// Whether its data counts in quorums: no copy or rewind is unproven.
+    /// Whether its data counts in quorums. False after a clone or rewind until it has caught up.
     pub counts: bool,
-    /// How far the primary was when it last said so, and in which epoch.
+    /// Epoch and WAL end that the primary last announced.
     #[serde(default)]
     pub primary_end: Option<(Epoch, Lsn)>,
-    /// Whom it streams from, where that is not the primary.
+    /// Upstream member of a cascading standby.
     #[serde(default)]
     pub upstream: Option<MemberName>,
-    /// The epoch whose primary is gone, as far as it can see: see `domain::lookout`.
+    /// Epoch whose primary is down according to this standby's probe of the primary's host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gone: Option<Epoch>,
 }
 
-/// What is seen of a primary.
+/// Reported state of a primary.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PrimaryView {
-    /// Its epoch.
     pub epoch: Epoch,
-    /// How far it has come.
     pub progress: Progress,
     /// End of the WAL that it has flushed.
     pub flushed: Lsn,
-    /// The standbys that stream from it, by the slot that they hold.
+    /// Connected standbys, identified by the replication slot that each holds.
     pub standbys: BTreeMap<MemberName, StandbyProgress>,
-    /// The newest synchronous configuration that a barrier confirmed, with all that were in force.
+    /// Newest synchronous configuration confirmed by a barrier, with all that were in effect.
     pub confirmed: Option<Confirmed>,
-    /// Whether its lease is kept by its peers, since no controller acknowledges its renewals.
+    /// Whether its peers extend its lease because no controller acknowledges its renewals.
     #[serde(default)]
     pub failsafe: bool,
 }
 
-/// How far a member has come on its way to be primary.
+/// Progress of a member's promotion.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Progress {
-    /// It has accepted the grant, and is not promoted yet.
+    /// The grant is accepted, but the server is not promoted yet.
     Accepted,
-    /// It is promoted.
     Promoted {
-        /// Where each epoch of its log begins, its own the last.
+        /// Start LSN of each epoch in its WAL, ending with its own epoch.
         lineage: Lineage,
     },
 }
@@ -360,113 +350,113 @@ pub enum Progress {
 /// A synchronous configuration that a barrier confirmed in this epoch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Confirmed {
-    /// All that were in force, the last of them the one confirmed.
+    /// All configurations that were in effect; the last is the confirmed one.
     pub syncs: Vec<SyncConfig>,
-    /// Start of the postmaster, in microseconds since 1970 by its own clock.
+    /// Postmaster start time, in microseconds since 1970 by its own clock.
     pub postmaster_start_us: i64,
 }
 
-/// What a primary sees of one standby.
+/// Replication progress of one standby, as seen by the primary.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StandbyProgress {
-    /// Whether its walsender has caught up and streams.
+    /// Whether its walsender has caught up and is streaming.
     pub streaming: bool,
-    /// End of the WAL that it has confirmed as flushed.
+    /// Flush LSN acknowledged by the standby.
     pub flushed: Lsn,
-    /// End of the WAL that it has confirmed as replayed.
+    /// Replay LSN acknowledged by the standby.
     pub replayed: Lsn,
 }
 
-/// How a member's process tree is killed.
+/// Method used to kill a member's process tree.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Fencing {
-    /// Nothing runs, or not known.
+    /// Nothing is running, or the method is unknown.
     #[default]
     Unknown,
-    /// By the death of its PID namespace.
+    /// The kernel kills it when its PID namespace exits.
     PidNamespace,
-    /// By the kernel, through its control group.
+    /// The kernel kills it through its cgroup.
     Cgroup,
-    /// The postmaster alone: the operator allowed it.
+    /// Only the postmaster is killed, which the operator has allowed.
     BestEffort,
 }
 
 /// A report with the time at which the leader received it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Observed {
-    /// When it arrived, by the leader's clock.
+    /// Arrival time, by the leader's clock.
     pub at: BootTime,
-    /// What it says. Whoever is shown it shares it.
+    /// The report, shared with all readers.
     pub report: Arc<Report>,
 }
 
-/// What the leader knows of the members of one cluster. Forgotten at every election.
+/// The leader's in-memory knowledge of one cluster's members. Reset at every election.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Observations {
     /// The newest report of each member.
     pub members: BTreeMap<MemberName, Observed>,
-    /// When each member was last seen to stream from the primary of the current epoch.
+    /// When each member was last seen streaming from the primary of the current epoch.
     pub last_streaming: BTreeMap<MemberName, BootTime>,
     /// When this leader first saw the current epoch.
     pub epoch_seen: Option<(Epoch, BootTime)>,
     /// When this leader first saw the current epoch closed.
     pub closed_seen: Option<(Epoch, BootTime)>,
-    /// When this leader first saw each operation under way.
+    /// When this leader first saw each running operation.
     pub operations_seen: BTreeMap<u64, BootTime>,
-    /// When it first saw that by this operation the primary is to leave its role, and last that it
-    /// was getting ready for that.
+    /// ID of the operation that asks the primary to hand over, and when this leader first saw it or
+    /// last saw the primary preparing to stop.
     pub handover_seen: Option<(u64, BootTime)>,
-    /// When this leader first saw that a member is to leave.
+    /// When this leader first saw each pending member removal.
     pub leaving_seen: BTreeMap<MemberName, BootTime>,
-    /// Members that gave a granted epoch up before it was active, and when.
+    /// Members that abandoned a granted epoch before it became active, and when.
     pub gave_up: BTreeMap<MemberName, BootTime>,
-    /// When this leader first saw the catch-up that is ordered.
+    /// When this leader first saw the current catch-up order.
     pub catch_up_seen: Option<(CatchUp, BootTime)>,
-    /// When it last saw an automatic restart of each member under way.
+    /// When this leader last saw an automatic restart of each member in progress.
     pub restarted: BTreeMap<MemberName, BootTime>,
-    /// The furthest position that the primary of an epoch has itself told this leader.
+    /// Highest epoch and LSN that a primary has reported directly to this leader.
     pub primary_told: Option<(Epoch, Lsn)>,
-    /// The furthest position that it is known to have had, by whomever.
+    /// Highest epoch and LSN that a primary is known to have reached, from any member's report.
     pub primary_end: Option<(Epoch, Lsn)>,
-    /// The cluster's bound of that name.
+    /// Copy of the cluster option of the same name.
     pub sync_lag_bytes_max: u64,
-    /// Since when this leader looks at the cluster; `None` before its first look.
+    /// When this leader first observed the cluster; `None` before that.
     pub begun: Option<BootTime>,
-    /// What the primary of the current epoch sees its standbys confirm, over time.
+    /// Acknowledgment progress of each standby, as seen by the primary of the current epoch.
     pub confirming: BTreeMap<MemberName, Confirming>,
     /// The highest LSN that each member is known to have flushed.
     pub flushed: FlushMarks,
     /// The members in whose name another server acknowledges WAL.
     pub impostors: Impostors,
-    /// The features that may be used: what older versions do not know is proposed only from their
-    /// level on.
+    /// Feature level in effect. Commands that older versions do not know are proposed only once
+    /// their level is reached.
     pub level: Level,
 }
 
-/// What a standby that is connected has confirmed. A connection outlives the standby that it was
-/// made by; only confirmations that go on show that there is one.
+/// Acknowledgment progress of a connected standby. A connection can outlive its standby, so only
+/// continuing acknowledgments prove that the standby is alive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Confirming {
-    /// End of the WAL that it has confirmed as flushed.
+    /// Flush LSN acknowledged by the standby.
     pub flushed: Lsn,
-    /// Since when it is connected.
+    /// When the standby connected.
     pub since: BootTime,
-    /// When it was last seen to connect, or to confirm more than before.
+    /// When the standby last connected or advanced its flush LSN.
     pub moved: BootTime,
-    /// Since when it confirms nothing of what it lacks; `None` where it lacks nothing.
+    /// Since when it has been behind without acknowledging anything; `None` if it is caught up.
     pub owes: Option<BootTime>,
 }
 
 impl PrimaryView {
-    /// How many bytes a standby has not flushed yet.
+    /// Returns the standby's flush lag in bytes.
     pub fn lag_bytes(&self, standby: &StandbyProgress) -> u64 {
         self.flushed.0.saturating_sub(standby.flushed.0)
     }
 }
 
 impl Observations {
-    /// Takes a report in.
+    /// Records a report, unless it arrived out of order.
     pub fn record(&mut self, member: MemberName, report: Report, now: BootTime) {
         let late = |held: &Observed| {
             let (old, new) = (held.report.sequence, report.sequence);
@@ -495,7 +485,7 @@ impl Observations {
             && matches!(report.condition, Condition::Primary(_))
             && let Some((_, since)) = &mut self.handover_seen
         {
-            // How long it may take to stop is counted from when it could.
+            // The shutdown timeout starts once the primary is ready to stop.
             *since = now;
         }
         if let Condition::Standby(StandbyView { primary_end: Some(end), .. }) = &report.condition {
@@ -527,7 +517,7 @@ impl Observations {
         self.primary_end = self.primary_end.max(Some(end));
     }
 
-    /// Notes what the agreed state says now, for the timers that start with it.
+    /// Starts and clears the timers that depend on the replicated state.
     pub fn note_state(&mut self, state: &ClusterState, now: BootTime) {
         self.sync_lag_bytes_max = state.spec.sync_lag_bytes_max;
         self.begun = self.begun.or(Some(now));

@@ -1,8 +1,9 @@
-//! Operations: what each kind means to the one who leads, to a member, and to its own end.
+//! Cluster operations (switchover, restart, reload, reinitialization): targets, deadlines and
+//! outcomes.
 //!
-//! Leading operations change who is primary, or restart everybody: at most one of a cluster is
-//! under way. Jobs concern one member, which stays what it is: at most one a member. What is to
-//! begin later is scheduled.
+//! A cluster-wide operation changes the primary or restarts all members; at most one runs per
+//! cluster. A job affects a single member without changing its role; at most one runs per member.
+//! Operations can also be scheduled for later.
 
 use quorate_types::{GuardId, MemberName, WallMillis};
 use serde::{Deserialize, Serialize};
@@ -10,55 +11,49 @@ use serde::{Deserialize, Serialize};
 use crate::event::EventKind;
 use crate::state::{ClusterState, Operation, OperationKind, Outcome};
 
-/// Most operations that may be scheduled at once.
+/// Maximum number of scheduled operations.
 pub const SCHEDULED_MAX: usize = 32;
-/// How far ahead one may be scheduled, in milliseconds: a year.
+/// How far ahead an operation can be scheduled, in milliseconds (one year).
 pub const AHEAD_MS_MAX: u64 = 366 * 86_400_000;
-/// How long after its time a scheduled operation may still begin, in milliseconds. Past it the
-/// hour that the operator chose is over.
+/// How long after its scheduled time an operation may still start, in milliseconds. After that, the
+/// window that the operator chose has passed.
 pub const GRACE_MS: u64 = 300_000;
-/// Longest deadline of an operation, in milliseconds: a week.
+/// Maximum deadline of an operation, in milliseconds (one week).
 pub const DEADLINE_MS_MAX: u64 = 7 * 86_400_000;
 
-/// What is to begin later.
+/// An operation scheduled for later.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Later {
-    /// A switchover.
     Switchover {
-        /// To whom; `None` for the best then.
+        /// New primary; `None` picks the best candidate at that time.
         target: Option<MemberName>,
     },
-    /// A restart.
     Restart {
-        /// Of whom; `None` for all, one after the other.
+        /// Member to restart; `None` for a rolling restart of all members.
         member: Option<MemberName>,
-        /// Of all only those that wait for a restart.
+        /// In a rolling restart, restart only members with a pending restart.
         pending_only: bool,
-        /// The primary where it is, not by a switchover.
+        /// Restart the primary in place, without a switchover.
         in_place: bool,
     },
 }
 
-/// A restart that is to begin now.
+/// A restart that starts immediately.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Restart {
-    /// Of a standby.
+    /// Restarts a standby.
     Member {
-        /// Which.
         member: MemberName,
-        /// The life of its guard that is to end by it.
+        /// Guard incarnation that the restart terminates.
         guard: GuardId,
     },
-    /// Of the primary, which is granted the next epoch after it.
-    Primary {
-        /// Which.
-        member: MemberName,
-    },
-    /// Of these members, one after the other, the primary last.
+    /// Restarts the primary, which is then granted the next epoch.
+    Primary { member: MemberName },
+    /// Restarts these members one at a time, the primary last.
     Rolling {
-        /// With the life of each one's guard that is to end by it.
+        /// Guard incarnation that the restart terminates, for each member.
         guards: std::collections::BTreeMap<MemberName, GuardId>,
     },
 }
@@ -67,16 +62,16 @@ pub enum Restart {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Step {
-    /// This standby is restarted.
+    /// Restarts this standby.
     Restart(MemberName),
-    /// The primary stops, and this member, which may be itself, is primary after it.
+    /// Stops the primary and promotes this member, which may be the same one.
     HandOver(MemberName),
-    /// No commit waits for the member any more: its data may be given up for a copy.
+    /// Allows the member's data to be replaced by a clone, because no commit waits for it any more.
     Copy,
 }
 
 impl OperationKind {
-    /// To whom the primary leaves its role in order, where it is to do so now.
+    /// Returns the member that the primary must now hand over to, if any.
     pub fn handover(&self) -> Option<&MemberName> {
         match self {
             Self::Switchover { target } => Some(target),
@@ -86,7 +81,7 @@ impl OperationKind {
         }
     }
 
-    /// The member whose job it is.
+    /// Returns the affected member if this operation is a job.
     pub fn job_of(&self) -> Option<&MemberName> {
         match self {
             Self::Restart { member, .. } | Self::Reload { member } => Some(member),
@@ -95,7 +90,7 @@ impl OperationKind {
         }
     }
 
-    /// How long it may take where nothing was said, in milliseconds.
+    /// Returns the default deadline, in milliseconds.
     pub fn deadline_ms(&self) -> u64 {
         match self {
             Self::Switchover { .. } => 15_000,
@@ -109,7 +104,8 @@ impl OperationKind {
 }
 
 impl Operation {
-    /// How long it may take, in milliseconds. A leader counts from when it first saw it.
+    /// Returns the deadline in milliseconds. Each leader counts it from when it first saw the
+    /// operation.
     pub fn deadline_ms(&self) -> u64 {
         match self.deadline_ms {
             0 => self.kind.deadline_ms(),
@@ -117,12 +113,12 @@ impl Operation {
         }
     }
 
-    /// Whether by it the operator accepts that acknowledged commits are lost.
+    /// Checks whether the operator accepted the loss of acknowledged commits.
     pub fn accepts_loss(&self) -> bool {
         matches!(self.kind, OperationKind::Failover { accept_data_loss: true, .. })
     }
 
-    /// When it is to begin, where it is scheduled.
+    /// Returns the start time of a scheduled operation.
     pub fn scheduled_for(&self) -> Option<WallMillis> {
         match &self.kind {
             OperationKind::Later { at, .. } => Some(*at),
@@ -131,7 +127,7 @@ impl Operation {
     }
 }
 
-/// Whom the operator wants as primary.
+/// Returns the member that the operator requested as primary.
 pub fn wished(operation: &Operation) -> Option<MemberName> {
     match &operation.kind {
         OperationKind::Failover { target, .. } => target.clone(),
@@ -140,10 +136,11 @@ pub fn wished(operation: &Operation) -> Option<MemberName> {
     }
 }
 
-/// How a leading operation ends once `primary` is active in a later epoch than it began in.
+/// Returns the outcome of a cluster-wide operation once `primary` is active in a later epoch than
+/// the operation started in.
 ///
-/// The texts are agreed on: all controllers have to write the same, also those of older versions.
-/// What people read of it is made by [`instead`].
+/// The texts are replicated state: all controllers, including older versions, must produce the same
+/// ones. The text shown to users is derived through [`instead`].
 pub fn outcome(operation: &Operation, primary: &MemberName) -> Outcome {
     match (&operation.kind, wished(operation)) {
         (OperationKind::RollingRestart { .. }, None) => Outcome::Failed {
@@ -161,13 +158,13 @@ pub fn outcome(operation: &Operation, primary: &MemberName) -> Outcome {
     }
 }
 
-/// Who became primary instead of whom, where this is why an operation failed. The agreed text names
-/// one reason for it, which is not always the true one.
+/// Parses `(actual primary, requested target)` from a failure text that says another member was
+/// promoted. The replicated text always gives the same reason, which may not be the real one.
 pub fn instead(why: &str) -> Option<(&str, &str)> {
     why.strip_suffix(" and became primary instead")?.split_once(" held more than ")
 }
 
-/// Why an operation failed, as far as the history tells.
+/// Explains why an operation failed, using the cluster history.
 pub fn failure(state: &ClusterState, id: u64, why: &str) -> String {
     let Some((primary, target)) = instead(why) else { return why.to_owned() };
     let mut granted = false;
@@ -190,12 +187,12 @@ pub fn failure(state: &ClusterState, id: u64, why: &str) -> String {
 }
 
 impl ClusterState {
-    /// Everything under way: the leading operation first, then jobs by member.
+    /// Returns all running operations: the cluster-wide one first, then jobs by member.
     pub fn under_way(&self) -> impl Iterator<Item = &Operation> {
         self.operation.iter().chain(self.jobs.values())
     }
 
-    /// The life of the guard of `member` that an operation asks to end now, where it is a standby.
+    /// Returns the guard incarnation of standby `member` that an operation wants restarted now.
     pub fn restart_of(&self, member: &MemberName) -> Option<&GuardId> {
         if let Some(Operation { kind: OperationKind::Restart { guard, .. }, .. }) =
             self.jobs.get(member)
@@ -212,20 +209,20 @@ impl ClusterState {
         }
     }
 
-    /// The number of the operation by which `member` is to be copied anew.
+    /// Returns the ID of the operation that reinitializes `member`.
     pub fn reinitialisation_of(&self, member: &MemberName) -> Option<u64> {
         let job = self.jobs.get(member)?;
         matches!(job.kind, OperationKind::Reinitialise { .. }).then_some(job.id)
     }
 
-    /// Whether the data of `member` may be given up for a copy, or is already: it must confirm
-    /// nothing from then on.
+    /// Checks whether the data of `member` may be, or already was, discarded for a clone. From then
+    /// on the member must not acknowledge commits.
     pub fn is_given_up(&self, member: &MemberName) -> bool {
         let job = self.jobs.get(member).map(|job| &job.kind);
         matches!(job, Some(OperationKind::Reinitialise { begun: true, .. }))
     }
 
-    /// The number of the operation by which `member` is to read its configuration again.
+    /// Returns the ID of the operation that reloads the configuration of `member`.
     pub fn reload_of(&self, member: &MemberName) -> Option<u64> {
         let job = self.jobs.get(member)?;
         matches!(job.kind, OperationKind::Reload { .. }).then_some(job.id)

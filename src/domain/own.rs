@@ -1,74 +1,72 @@
-//! What an agent knows of a member of its own node at one moment. It is shown by that node, and never
-//! sent: what others are told is in [`Report`].
+//! Snapshot of a member on the local node, as its agent sees it. It is only displayed by that node
+//! and never sent; other nodes receive a [`Report`].
 
 use quorate_types::{BootTime, ClusterName, Epoch, Lsn, MemberName, OpenTransaction, Tags};
 
 use crate::lease::HolderLease;
 use crate::observation::Report;
 
-/// A member of this node.
+/// Status of a member on this node.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Own {
-    /// Its cluster.
     pub cluster: ClusterName,
-    /// Its name.
     pub name: MemberName,
-    /// `host:port` where others reach its PostgreSQL.
+    /// Advertised PostgreSQL address, as `host:port`.
     pub address: String,
-    /// Among equally good candidates the greatest is promoted.
+    /// Failover priority. Among equally good candidates, the highest is promoted.
     pub priority: i32,
-    /// What it is to be used for, or not.
+    /// Tags that restrict how the member is used.
     pub tags: Tags,
-    /// What the leader is told of it.
+    /// The report sent to the leader.
     pub report: Report,
-    /// Whether its PostgreSQL ends, or has ended without a proof that nothing of it is left.
+    /// Whether PostgreSQL is stopping, or has stopped without proof that all its processes exited.
     pub ending: bool,
-    /// Whether its PostgreSQL answered when it was last asked.
+    /// Whether PostgreSQL answered the last status query.
     pub answers: bool,
-    /// The epoch that it leads, where it was opened for writes.
+    /// Epoch in which it was opened for writes as primary, if any.
     pub open: Option<Epoch>,
-    /// The lease of what runs.
+    /// Lease of the running server.
     pub lease: Option<HolderLease>,
-    /// What its PostgreSQL last said of itself.
+    /// Last status read from PostgreSQL.
     pub server: Server,
 }
 
 impl Own {
-    /// Whether it takes writes at this moment: it was opened, and its lease runs.
+    /// Checks whether the member was opened for writes and its lease is still valid.
     pub fn takes_writes(&self, now: BootTime) -> bool {
         let open = self.open.filter(|_| !self.ending);
         open.zip(self.lease).is_some_and(|(epoch, lease)| lease.may_write(epoch, now))
     }
 }
 
-/// What a PostgreSQL says of itself, and nothing is decided by.
+/// Status details read from PostgreSQL, for display only.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Server {
-    /// Start of the postmaster, in microseconds since 1970; 0 where not known.
+    /// Postmaster start time, in microseconds since 1970; 0 if unknown.
     pub started_us: i64,
-    /// End of the WAL received since the start, on a standby.
+    /// On a standby: end of the WAL received since the server started.
     pub received: Option<Lsn>,
     /// Whether replay is paused.
     pub paused: bool,
-    /// When the last transaction that it has replayed was committed, in microseconds since 1970.
+    /// Commit time of the last replayed transaction, in microseconds since 1970.
     pub replayed_us: Option<i64>,
-    /// Who streams from it.
+    /// Replication connections that stream from this server.
     pub streams: Vec<Stream>,
-    /// The oldest transaction of a client, on a primary.
+    /// On a primary: the oldest client transaction.
     pub oldest: Option<OpenTransaction>,
 }
 
-/// A connection by which somebody takes WAL from a server.
+/// A replication connection, as shown in `pg_stat_replication`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Stream {
-    /// What the other side calls itself.
+    /// The client's `application_name`.
     pub name: String,
-    /// Where it is; empty on this machine.
+    /// Client address; empty for a local connection.
     pub address: String,
-    /// What it does, such as `streaming`.
+    /// Walsender state, such as `streaming`.
     pub state: String,
     /// `async`, `potential`, `sync` or `quorum`.
     pub sync_state: String,
-    /// Its place among synchronous standbys.
+    /// Priority among the synchronous standbys.
     pub sync_priority: i32,
 }

@@ -1,8 +1,8 @@
-//! Whether a member's data is what it had: where it lies, and how far it once was.
+//! Detects unmounted or reverted data directories by their volume identity and last durable LSN.
 //!
-//! A directory that is absent or empty says nothing by itself: its file system may not be mounted
-//! yet. And data that is there may be that of long ago, where an old volume appeared above newer
-//! data, or was restored. Both are judged by what the member remembers, which lies elsewhere.
+//! A missing or empty directory proves nothing by itself: its file system may not be mounted yet.
+//! Existing data may be stale, if an old volume was mounted over newer data or was restored. Both
+//! cases are checked against the member's record, which is stored elsewhere.
 
 use quorate_types::{Epoch, Lsn};
 use serde::{Deserialize, Serialize};
@@ -11,26 +11,26 @@ use crate::desired::Desired;
 use crate::lineage::{Lineage, Relation};
 use crate::record::MemberRecord;
 
-/// Where a directory lies, as it is known again after a restart of the machine: device names and
-/// the order of mounts may change. What the machine does not tell is empty.
+/// Identifies the location of a directory across reboots, where device names and mount order may
+/// change. Fields that the system does not provide are empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Place {
-    /// The UUID of the file system.
+    /// File system UUID.
     #[serde(default)]
     pub uuid: String,
-    /// What the kernel calls the file system; 0 where it has no number of its own.
+    /// File system ID from the kernel; 0 if it has none of its own.
     #[serde(default)]
     pub id: u64,
-    /// What was mounted: a device, or an export.
+    /// Mount source: a device or an export.
     #[serde(default)]
     pub source: String,
-    /// The path within the file system. It tells a bind mount from the directory that it covers.
+    /// Path within the file system. Distinguishes a bind mount from the directory that it covers.
     #[serde(default)]
     pub path: String,
 }
 
 impl Place {
-    /// Whether both are one place, by the best that is known of both.
+    /// Checks whether both are the same location, using the strongest identifier that both have.
     pub fn is(&self, other: &Place) -> bool {
         let same = if !self.uuid.is_empty() && !other.uuid.is_empty() {
             self.uuid == other.uuid
@@ -43,30 +43,30 @@ impl Place {
     }
 }
 
-/// A directory of the data that lies elsewhere: that of its WAL, or a tablespace.
+/// A WAL or tablespace directory outside the data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Part {
-    /// Its absolute path.
+    /// Absolute path.
     pub dir: String,
-    /// Where that lies.
+    /// Volume that the directory is on.
     pub place: Place,
-    /// Whether it is that of the WAL, without which nothing can be started.
+    /// Whether this is the WAL directory, without which the server cannot start.
     #[serde(skip)]
     pub wal: bool,
-    /// Whether anything of a server is in it.
+    /// Whether it contains any server files.
     #[serde(skip)]
     pub holds: bool,
 }
 
 impl Part {
-    /// What is remembered of it.
+    /// Returns a copy with only the persisted fields set.
     pub fn known(&self) -> Part {
         Part { wal: false, holds: false, ..self.clone() }
     }
 }
 
-/// Which part of the data is not to be seen, if one is not: nothing may be started without it. One that
-/// is empty where it always was is not looked for elsewhere.
+/// Returns an external directory that appears to be unmounted, if any. The server must not start
+/// without it. A directory that is empty on its recorded volume does not count as unmounted.
 pub fn missing<'a>(record: &MemberRecord, now: &'a [Part]) -> Option<&'a Part> {
     now.iter().filter(|part| !part.holds).find(|part| {
         match record.parts.iter().find(|known| known.dir == part.dir) {
@@ -76,17 +76,17 @@ pub fn missing<'a>(record: &MemberRecord, now: &'a [Part]) -> Option<&'a Part> {
     })
 }
 
-/// What it means that there is no data at a data directory's place.
+/// Interpretation of a missing or empty data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Absence {
-    /// There is none: there never was any, or it was removed.
+    /// The data never existed or was deleted.
     Gone,
-    /// There was some, and nothing says that this is the place where it was.
+    /// Data existed, and nothing shows that this is the volume that held it.
     Unseen,
 }
 
-/// Judges a data directory that is absent or empty, at `now`. Unknown is not absent: only the place
-/// that the data was at can say that it is there no more.
+/// Classifies a missing or empty data directory on the volume `now`. Only the volume that held the
+/// data can prove that it is gone.
 pub fn absence(record: &MemberRecord, now: &Place) -> Absence {
     let never = record.system_id.is_none();
     if never || record.place.as_ref().is_some_and(|known| known.is(now)) {
@@ -96,33 +96,33 @@ pub fn absence(record: &MemberRecord, now: &Place) -> Absence {
     }
 }
 
-/// Whether the operator has said that data which cannot be read is to be replaced by a copy. Data that
-/// is there has to rest until nothing counts on it. Data that is `absent` confirms nothing, and nothing
-/// is done to it: the word alone says that it is gone for good, and the member goes on like one that
-/// never had any.
+/// Checks whether the operator asked to replace unreadable data with a new clone. Existing data
+/// must stay untouched until no quorum depends on it. Data that is `absent` acknowledges nothing
+/// and is not modified, so the request alone declares it lost, and the member continues like one
+/// that never had data.
 pub fn is_given_up(wanted: &Desired, record: &MemberRecord, absent: bool) -> bool {
     let Desired::Follow(duty) = wanted else { return false };
     let asked = duty.copy_anew.is_some_and(|id| record.copied_for < id);
     duty.active && asked && (absent || duty.expendable)
 }
 
-/// The end of a record that a member is known to have on its disk.
+/// End of a WAL record that a member is known to have on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reached {
-    /// The epoch that the record is of.
+    /// Epoch of the record.
     pub epoch: Epoch,
-    /// Where it ends.
+    /// End LSN of the record.
     pub lsn: Lsn,
 }
 
 impl Reached {
-    /// The position `lsn` in an epoch that begins at `begin`; `None` where it may still be in the log
-    /// of the epoch before.
+    /// Creates the value for `lsn` in an epoch that starts at `begin`. Returns `None` if `lsn` may
+    /// still belong to the previous epoch's WAL.
     pub fn new(epoch: Epoch, begin: Lsn, lsn: Lsn) -> Option<Self> {
         (lsn > begin).then_some(Self { epoch, lsn })
     }
 
-    /// Whether a log that ends at `end` still has it.
+    /// Checks whether WAL with this lineage that ends at `end` still contains the record.
     pub fn is_in(&self, lineage: &Lineage, end: Lsn) -> bool {
         end >= self.lsn && lineage.relation(self.epoch, self.lsn) == Relation::Prefix
     }

@@ -1,7 +1,8 @@
-//! What the leader does next for a cluster, and why it does nothing where it does nothing.
+//! The planner: decides the leader's next change for a cluster, and explains why it does or does
+//! not act.
 //!
-//! A pure function of agreed state, observations, ledger and time. It proposes at most one change;
-//! the next pass sees its effect. Whatever it proposes, `apply` checks again.
+//! It is a pure function of the replicated state, observations, lease ledger and time. It proposes
+//! at most one change, whose effect the next pass sees. `apply` validates every proposal again.
 
 mod adoption;
 mod bootstrap;
@@ -52,46 +53,49 @@ pub use restore::restore_check;
 pub use slots::lacked_slots;
 pub use successors::{Successor, successors};
 
-/// How old a report may be to say what a member is doing now.
+/// Maximum age of a report that still counts as current.
 pub const FRESH: Duration = Duration::from_secs(2);
-/// How long the first standbys of an epoch are waited for before others are taken instead.
+/// How long to wait for an epoch's initial synchronous standbys before choosing others.
 pub const FIRST_SYNC_WAIT: Duration = Duration::from_secs(2);
-/// After how long a promoted member that is not confirmed waits for whoever else answers, also for
-/// those that have to be rewound first.
+/// Time after which a promoted member that has not passed its barrier accepts any reachable
+/// standby, including those that need a rewind first.
 pub const WIDEN_AFTER: Duration = Duration::from_secs(5);
-/// How long a failed promotion lowers the rank at least. It also does until a primary is open.
+/// Minimum time for which a failed promotion lowers a member's rank. The penalty also lasts until a
+/// primary is active.
 pub const GAVE_UP_FOR: Duration = Duration::from_secs(10);
-/// How long a takeover waits for the target of a switchover to be sealed.
+/// How long a failover waits for the switchover target to be sealed.
 pub const TARGET_WAIT: Duration = Duration::from_secs(2);
-/// How long a takeover waits for a primary that restarts where it is.
+/// How long a failover waits for a primary that restarts in place.
 pub const RESTART_WAIT: Duration = Duration::from_secs(30);
-/// How long a switchover may wait for the primary to stop.
+/// How long a switchover waits for the primary to stop.
 pub const SWITCHOVER_DEADLINE: Duration = Duration::from_secs(20);
-/// How long a granted member may take to be promoted, though it renews its lease.
+/// Maximum time for the promotion of a granted member, even if it renews its lease.
 pub const PROMOTION_DEADLINE: Duration = Duration::from_secs(60);
-/// How long a takeover waits for the target of a failover by hand to be sealed.
+/// How long a manual failover waits for its target to be sealed.
 pub const FAILOVER_TARGET_WAIT: Duration = Duration::from_secs(10);
-/// How long a failover by hand waits for a candidate before it is given up as an operation.
+/// How long a manual failover waits for a candidate before the operation fails.
 pub const FAILOVER_DEADLINE: Duration = Duration::from_secs(60);
-/// How long a takeover looks for a proof before the operator's acceptance of data loss is used.
+/// How long a failover waits for a read quorum before it uses the operator's acceptance of data
+/// loss.
 pub const LOSS_SETTLE: Duration = Duration::from_secs(5);
-/// How long a member that leaves may go on to count before its removal is given up.
+/// How long a leaving member may still count in quorums before its removal is aborted.
 pub const REMOVAL_DEADLINE: Duration = Duration::from_secs(60);
-/// How long a rolling restart waits until the next primary has the slots that clients use.
+/// How long a rolling restart waits for the next primary to have the slots that clients use.
 pub const SLOTS_WAIT: Duration = Duration::from_secs(90);
-/// Most bytes that the target of a switchover may be behind.
+/// Maximum lag of a switchover target, in bytes.
 pub const SWITCHOVER_LAG_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
-/// What one pass decided.
+/// Result of one planning pass.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Plan {
-    /// What to propose.
+    /// The change to propose, if any.
     pub proposal: Option<Change>,
-    /// Why, or why not.
+    /// Reasons for acting or not acting.
     pub findings: Vec<Finding>,
 }
 
-/// One pass over one cluster. `wall` is for the bound on crashes and for histories only.
+/// Runs one planning pass over a cluster. `wall` is used only for the crash limit and for
+/// histories.
 pub fn plan(
     cluster: &ClusterName,
     state: &ClusterState,
@@ -140,7 +144,7 @@ struct Pass<'a> {
 }
 
 impl<'a> Pass<'a> {
-    /// What is the case now.
+    /// Returns the live status of the cluster.
     fn present(&self) -> Present<'a> {
         let Self { state, observed: observations, now, .. } = *self;
         let renewed = self.ledger.last_acknowledged(self.cluster, state.epoch);
@@ -151,7 +155,7 @@ impl<'a> Pass<'a> {
         fresh(self.observed, member, self.now)
     }
 
-    /// What members say that is wrong.
+    /// Collects the problems that members report.
     fn member_findings(&self) -> Vec<Finding> {
         let mut findings: Vec<Finding> = self.outdated().collect();
         findings.extend(self.disagreements());
@@ -175,7 +179,8 @@ impl<'a> Pass<'a> {
         findings
     }
 
-    /// `at`, and not before this leadership began: it has not heard of anything before.
+    /// Clamps `at` to no earlier than this leader's election, since it observed nothing before
+    /// that.
     fn since(&self, at: Option<BootTime>) -> BootTime {
         at.unwrap_or(self.now).max(self.ledger.elected())
     }

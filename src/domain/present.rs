@@ -1,9 +1,9 @@
-//! What is the case now, as far as the leader can tell: who is primary, who streams, and whether
-//! commits wait.
+//! Live cluster status as the leader sees it: which member is primary, which standbys stream, and
+//! whether commits wait.
 //!
-//! What was agreed on says who may be primary, not who is: a host that lost its power is the holder
-//! of an open epoch until that is closed. Status, explanation and doctor all ask here, so that they
-//! never tell different things of one moment. Nothing is decided by it.
+//! The replicated state says who may be primary, not who is: a host that lost power holds its epoch
+//! until that is closed. Status, explain and doctor all use this module, so they never disagree
+//! about one moment. No decision is based on it.
 
 use std::fmt;
 use std::time::Duration;
@@ -16,59 +16,60 @@ use crate::plan::FRESH;
 use crate::state::{ClusterState, Stage, Tenure};
 use crate::sync::SyncConfig;
 
-/// How long after its election a leader may not have heard of a member: agents find a new leader
+/// Time after an election during which a missing report is expected. Agents find a new leader
 /// within a second or two.
 pub const GREETING: Duration = Duration::from_secs(3);
-/// A standby that confirms nothing for so long, though its primary writes, does not stream.
+/// A standby that acknowledges nothing for this long while its primary writes is not considered
+/// streaming.
 pub const STALLED: Duration = Duration::from_secs(2);
-/// How long a connection may be away: each change of the synchronous standbys makes all of them anew.
+/// How long a replication connection may be absent. Every change of the synchronous standbys
+/// reconnects all of them.
 pub const BLINK: Duration = Duration::from_secs(1);
-/// How long after a change of primary a standby may still be on its way to the new one.
+/// Time after a promotion during which standbys may still be switching to the new primary.
 pub const SETTLING: Duration = Duration::from_secs(5);
 
-/// What a leader knows of a cluster at one moment.
+/// The leader's view of a cluster at one moment.
 #[derive(Debug, Clone, Copy)]
 pub struct Present<'a> {
-    /// What was agreed on.
+    /// Replicated state.
     pub state: &'a ClusterState,
-    /// What its members report.
+    /// Member reports.
     pub observations: &'a Observations,
-    /// Time since this leader acknowledged a renewal of the lease; `None` where it did not yet.
+    /// Time since this leader last acknowledged a lease renewal; `None` if it never has.
     pub lease_age: Option<Duration>,
-    /// The leader's clock, by which the reports carry their time.
+    /// The leader's clock, which also timestamps the reports.
     pub now: BootTime,
 }
 
-/// Whether a member is heard of.
+/// Whether a member's reports reach the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hearing {
-    /// It reports.
     Reports,
-    /// It has not reported for so long.
+    /// No report for this long.
     Silent(Duration),
-    /// Not yet: the leader was elected a moment ago.
+    /// No report yet, but the leader was only just elected.
     Awaited,
-    /// Never by this leader.
+    /// This leader has never received a report.
     Never,
 }
 
-/// Who is primary now.
+/// Current status of the primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Primary<'a> {
-    /// Nobody: no epoch is active.
+    /// No epoch is active.
     None,
-    /// This member, and it renews its lease.
+    /// This member is primary and renews its lease.
     Open(&'a MemberName),
-    /// This member may be: it has not renewed its lease for so long, and that can still run.
+    /// This member has not renewed for this long, but its lease may still be valid.
     Quiet(&'a MemberName, Duration),
-    /// Nobody: this member was, and its lease has run out.
+    /// No primary: this member's lease has expired.
     Lost(&'a MemberName, Duration),
-    /// Nobody: this member was, and says itself that it is not any more.
+    /// No primary: this member reports that it is no longer primary.
     Ended(&'a MemberName),
 }
 
 impl<'a> Primary<'a> {
-    /// The member that is open for writes, as far as is known.
+    /// Returns the member that is open for writes, as far as is known.
     pub fn open(self) -> Option<&'a MemberName> {
         match self {
             Primary::Open(member) | Primary::Quiet(member, _) => Some(member),
@@ -77,17 +78,16 @@ impl<'a> Primary<'a> {
     }
 }
 
-/// Whether commits wait, where the primary can be asked.
+/// The synchronous configuration that commits wait for, and how many of its standbys stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Commits<'a> {
-    /// What they wait for.
     pub config: &'a SyncConfig,
-    /// How many of its members stream.
+    /// Number of its members that stream.
     pub streaming: usize,
 }
 
 impl Commits<'_> {
-    /// Whether they wait for ever, unless a standby comes back.
+    /// Checks whether commits block until a standby returns.
     pub fn wait(&self) -> bool {
         self.streaming < self.config.w as usize
     }
@@ -104,13 +104,12 @@ impl fmt::Display for Commits<'_> {
 }
 
 impl<'a> Present<'a> {
-    /// What a member reports, where that is new enough to say what it does now.
+    /// Returns the member's report if it is recent enough to be current.
     pub fn report_of(&self, member: &MemberName) -> Option<&'a Observed> {
         let observed = self.observations.members.get(member)?;
         (self.now.since(observed.at) <= FRESH).then_some(observed)
     }
 
-    /// Whether the member is heard of.
     pub fn hearing(&self, member: &MemberName) -> Hearing {
         match self.observations.members.get(member).map(|o| self.now.since(o.at)) {
             Some(age) if age <= FRESH => Hearing::Reports,
@@ -120,24 +119,25 @@ impl<'a> Present<'a> {
         }
     }
 
-    /// Members that a new leader has not heard of yet.
+    /// Returns the members that have not yet reported to a newly elected leader.
     pub fn awaited(&self) -> Vec<&'a MemberName> {
         let all = self.state.members.keys();
         all.filter(|name| self.hearing(name) == Hearing::Awaited).collect()
     }
 
-    /// For how long this leader has looked at the cluster.
+    /// Returns how long this leader has observed the cluster.
     pub fn watched(&self) -> Duration {
         self.observations.begun.map_or(Duration::ZERO, |at| self.now.since(at))
     }
 
-    /// Whether the epoch began a moment ago, as this leader saw it: the standbys are on their way.
+    /// Checks whether this leader saw the epoch start so recently that standbys may still be
+    /// connecting.
     pub fn is_settling(&self) -> bool {
         let began = self.observations.epoch_seen.filter(|(epoch, _)| *epoch == self.state.epoch);
         began.is_some_and(|(_, at)| self.now.since(at) < SETTLING)
     }
 
-    /// Who is primary now.
+    /// Returns the current status of the primary.
     pub fn primary(&self) -> Primary<'a> {
         let Some(tenure) = self.active() else { return Primary::None };
         let member = &tenure.member;
@@ -146,7 +146,7 @@ impl<'a> Present<'a> {
             Some(Condition::Primary(view)) => {
                 view.epoch == tenure.epoch && matches!(view.progress, Progress::Promoted { .. })
             }
-            // Unknown is not absent.
+            // A missing report or unknown state does not prove that it stopped.
             None | Some(Condition::Unknown) => true,
             Some(_) => false,
         };
@@ -155,7 +155,7 @@ impl<'a> Present<'a> {
         }
         let silence = self.lease_age.unwrap_or_else(|| self.watched());
         let timing = &self.state.spec.timing;
-        // Its peers may keep its lease for it, for as long as they like.
+        // Under failsafe, its peers may extend its lease indefinitely.
         let may_run = tenure.failsafe || silence < timing.takeover_wait();
         if silence < timing.suspect() {
             Primary::Open(member)
@@ -166,7 +166,7 @@ impl<'a> Present<'a> {
         }
     }
 
-    /// What is not as it was agreed on, in one sentence.
+    /// Describes, in one sentence, how the primary's live status differs from the replicated state.
     pub fn standing(&self) -> Option<String> {
         let epoch = self.state.epoch;
         match self.primary() {
@@ -190,7 +190,7 @@ impl<'a> Present<'a> {
         self.state.open_tenure().filter(|t| matches!(t.stage, Stage::Active { .. }))
     }
 
-    /// What the holder of the open epoch reports of itself, as long as it does.
+    /// Returns the view of the open epoch's holder, if its report is current.
     pub fn primary_view(&self) -> Option<&'a PrimaryView> {
         let tenure = self.state.open_tenure()?;
         match &self.report_of(&tenure.member)?.report.condition {
@@ -199,11 +199,12 @@ impl<'a> Present<'a> {
         }
     }
 
-    /// Whether the log of the current epoch reaches a standby.
+    /// Checks whether a standby receives the WAL of the current epoch.
     ///
-    /// Neither side is enough: PostgreSQL calls a connection streaming for `wal_sender_timeout`
-    /// after it was cut, and a standby's report can be older than its connection. What was confirmed
-    /// since then proves it; nothing confirmed while the primary writes proves the contrary.
+    /// Neither side's report is enough: PostgreSQL shows a connection as streaming for
+    /// `wal_sender_timeout` after it was cut, and a standby's report can be older than its
+    /// connection. An acknowledgment after that report proves streaming; no acknowledgment while
+    /// the primary writes disproves it.
     pub fn streams(&self, member: &MemberName) -> bool {
         let last = self.observations.members.get(member);
         let view = self.report_of(member).and_then(|o| match &o.report.condition {
@@ -226,7 +227,7 @@ impl<'a> Present<'a> {
         }
     }
 
-    /// The same, and also where the connection was there a moment ago: it is being made again.
+    /// Checks whether a standby streams, or was connected a moment ago and is reconnecting.
     pub fn keeps_up(&self, member: &MemberName) -> bool {
         let listed = self.primary_view().is_some_and(|p| p.standbys.contains_key(member));
         let seen = self.observations.last_streaming.get(member);
@@ -234,14 +235,15 @@ impl<'a> Present<'a> {
         self.streams(member) || was_there
     }
 
-    /// For how long a standby that is connected has confirmed nothing, though there is something.
+    /// Returns how long a connected standby has left outstanding WAL unacknowledged, once that
+    /// counts as a stall.
     pub fn stalled(&self, member: &MemberName) -> Option<Duration> {
         let owes = self.observations.confirming.get(member)?.owes?;
         Some(self.now.since(owes)).filter(|since| *since >= STALLED)
     }
 
-    /// The configurations that commits may wait by: the one that the primary has confirmed last, and
-    /// those that were agreed on since. Where it has confirmed none, all of its epoch.
+    /// Returns the synchronous configurations that the primary may be running with: the last one it
+    /// confirmed and all later ones, or all of its epoch if it has confirmed none.
     pub fn may_run_with(&self) -> &'a [SyncConfig] {
         let syncs = self.state.syncs.as_slice();
         let confirmed = self.primary_view().and_then(|v| v.confirmed.as_ref()?.syncs.last());
@@ -250,22 +252,22 @@ impl<'a> Present<'a> {
         known.or_else(first).and_then(|from| syncs.get(from..)).unwrap_or_default()
     }
 
-    /// Whether commits can count on a standby: it keeps up, or did so less than `patience` ago.
+    /// Checks whether a standby acknowledges commits, or did so less than `grace` ago.
     fn confirms(&self, member: &MemberName, patience: Duration) -> bool {
         let lately = |at: BootTime| self.now.since(at) < patience;
         let Observations { last_streaming, epoch_seen, confirming, .. } = self.observations;
         let listed = self.primary_view().and_then(|p| p.standbys.get(member));
         let connected = listed.filter(|p| p.streaming).map(|_| self.now);
-        // At the beginning of an epoch all are on their way.
+        // At the start of an epoch, all standbys are still connecting.
         let began = epoch_seen.map(|(_, at)| at);
         let there = connected.or(last_streaming.get(member).copied()).max(began);
         let owes = confirming.get(member).and_then(|c| c.owes);
         self.keeps_up(member) || there.is_some_and(lately) && owes.is_none_or(lately)
     }
 
-    /// What commits wait for, and whether it is there; `None` where there is no primary, or where it
-    /// cannot be seen. Where commits would wait for one of the configurations that the primary may run
-    /// with, that one is told.
+    /// Returns the commit status; `None` if there is no primary or it does not report. If commits
+    /// would block under any configuration that the primary may be running with, that one is
+    /// returned.
     pub fn commits(&self) -> Option<Commits<'a>> {
         self.commits_within(Duration::ZERO)
     }
@@ -281,15 +283,16 @@ impl<'a> Present<'a> {
         all.clone().find(Commits::wait).or_else(|| all.next_back())
     }
 
-    /// The alarm of a primary whose commits wait: nobody but the leader can raise it. Standbys that
-    /// were there less than `patience` ago are still counted on.
+    /// Returns the alarm for a primary whose commits block, which only the leader can detect.
+    /// Standbys that streamed less than `grace` ago still count.
     pub fn commits_wait(&self, member: &MemberName, patience: Duration) -> Option<Alarm> {
         let commits = self.commits_within(patience).filter(Commits::wait)?;
         (self.primary().open() == Some(member))
             .then(|| Alarm::new(AlarmCode::CommitsWait, commits.to_string()))
     }
 
-    /// What a member is doing, as a clause: `b replays its log, at 0/5000148 of 0/6000000`.
+    /// Describes a member's activity as a clause, such as `b replays its log, at 0/5000148 of
+    /// 0/6000000`.
     pub fn doing(&self, member: &MemberName) -> String {
         let observed = match self.hearing(member) {
             Hearing::Reports => self.report_of(member),

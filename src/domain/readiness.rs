@@ -1,4 +1,5 @@
-//! Failover readiness: which checks a member runs and when, and what the leader makes of a failure.
+//! Failover readiness checks: which ones a member runs and when, and how the leader weighs a
+//! failure.
 //!
 //! A failed check is an alarm whose subject names the check. A check that has not run or has timed
 //! out is not a failure.
@@ -28,10 +29,10 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 const BACKOFF_MAX: Duration = Duration::from_secs(600);
 /// With many databases or peers the intervals grow, so that each kind averages one check in this time.
 const SPACING: Duration = Duration::from_secs(3);
-/// Most alarms of one member: one missing locale can affect every database.
+/// Maximum number of alarms per member. One missing locale can affect every database.
 const FAILURES_MAX: usize = 12;
 
-/// One check.
+/// A failover readiness check.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Check {
     /// WAL replay is not paused.
@@ -45,7 +46,7 @@ pub enum Check {
 }
 
 impl Check {
-    /// The subject of its alarm.
+    /// Returns the subject of this check's alarm.
     pub fn subject(&self) -> String {
         match self {
             Self::Replay => "replay".to_owned(),
@@ -64,7 +65,8 @@ impl Check {
         })
     }
 
-    /// How long it must keep failing. A peer that has just stopped still looks alive for some seconds.
+    /// Returns how long the check must keep failing to raise an alarm. A peer that has just stopped
+    /// still looks alive for some seconds.
     fn grace(&self) -> Duration {
         match self {
             Self::Replication(_) => Duration::from_secs(8),
@@ -79,11 +81,9 @@ const DATABASE: &str = "database ";
 /// The result of one run of a check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
-    /// It passed.
     Passed,
-    /// It failed with this error.
     Failed(String),
-    /// It timed out or was interrupted.
+    /// The check timed out or was interrupted.
     Unknown,
 }
 
@@ -194,7 +194,8 @@ pub fn cannot_reach(report: &Report, peer: &MemberName) -> bool {
     report.alarms.iter().any(|a| unreachable_peer(a) == Some(peer.as_str()) && !lacks_wal_sender(a))
 }
 
-/// A peer without a free WAL sender must not block a switchover: raising the limit takes one.
+/// Checks whether the alarm is about a peer without a free WAL sender. That must not block a
+/// switchover, because raising the limit requires one.
 fn lacks_wal_sender(alarm: &Alarm) -> bool {
     unreachable_peer(alarm).is_some() && alarm.text.contains("max_wal_senders")
 }

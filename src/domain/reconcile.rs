@@ -1,7 +1,7 @@
-//! The next step of an agent: from what is asked of its member and what it is, one action.
+//! Reconciliation: derives an agent's next action from its member's desired and actual state.
 //!
-//! Pure: the agent reads the clock and its processes, and carries the action out. Every path to
-//! being primary goes through [`Action::Accept`] and [`Action::Promote`] here.
+//! This is pure: the agent reads the clock and process state, and executes the action. Every path
+//! to becoming primary goes through [`Action::Accept`] and [`Action::Promote`].
 
 use quorate_types::{BootTime, Epoch, GuardId, MemberName, SystemId};
 
@@ -14,38 +14,36 @@ use crate::record::{DataMark, MemberRecord};
 use crate::state::Stage;
 use crate::sync::SyncConfig;
 
-/// What a member is, as its agent knows it.
+/// Actual state of a member, as known to its agent.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Local {
-    /// Its durable record.
     pub record: MemberRecord,
-    /// What lies in the data directory.
+    /// State of the data directory.
     pub data: Data,
-    /// The life of the guard that is running, if one is.
+    /// Incarnation of the running guard, if any.
     pub guard: Option<GuardId>,
-    /// What runs.
     pub process: Process,
-    /// The lease, where one was ever acknowledged to this guard.
+    /// The lease, if a renewal was ever acknowledged for this guard.
     pub lease: Option<HolderLease>,
-    /// Whether the primary has to be given up: PostgreSQL hangs by the agent's own rules.
+    /// Whether the agent considers PostgreSQL hung, so that a primary must be demoted.
     pub hung: bool,
-    /// Whether the last attempt to rewind failed, so that only a copy is left.
+    /// Whether the last rewind failed, leaving only a clone.
     pub rewind_failed: bool,
-    /// Whether what it follows cannot serve it any more, so that only a copy is left.
+    /// Whether the replication source no longer has the required WAL, leaving only a clone.
     pub source_lacks_wal: bool,
-    /// Whether PostgreSQL failed to start from this data again and again.
+    /// Whether PostgreSQL repeatedly failed to start from this data.
     pub unstartable: bool,
-    /// Whether its data needs nothing more of the server that it was copied from: it was seen to
-    /// answer, or its control file says so. `false` where that is not known.
+    /// Whether the data is consistent without more WAL from its clone source: the server has
+    /// answered queries, or its control file says so. `false` if unknown.
     pub consistent: bool,
-    /// Whether the member that it should stream from instead of the primary cannot serve it.
+    /// Whether the upstream of this cascading standby cannot serve it.
     pub upstream_lost: bool,
-    /// Until when it has promised a primary to take no part in a grant.
+    /// End of its failsafe promise to a primary not to take part in a grant.
     pub no_part_until: BootTime,
 }
 
 impl Local {
-    /// What is known of such a record and data directory before anything runs.
+    /// Creates the state of a member with nothing running yet.
     pub fn new(record: MemberRecord, data: Data) -> Self {
         Self {
             record,
@@ -64,128 +62,119 @@ impl Local {
     }
 }
 
-/// What runs.
+/// State of a member's PostgreSQL process tree.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Process {
-    /// Nothing, proven.
+    /// Proven to be stopped.
     Down,
-    /// PostgreSQL has ended, and whether anything of it is left is not known yet.
+    /// PostgreSQL has exited, but it is not yet known whether any of its processes remain.
     Ending,
     /// A sealed standby. `position` is set once the seal is confirmed.
     Sealed {
         /// The epoch promised when it was sealed.
         promise: Epoch,
-        /// Its final position.
+        /// The final WAL position.
         position: Option<Sealed>,
     },
-    /// A standby that follows.
+    /// A standby that follows a primary.
     Following {
-        /// The epoch.
+        /// Epoch of the primary.
         epoch: Epoch,
-        /// `host:port` of the primary, or of the standby that it streams from instead.
+        /// `host:port` of the primary, or of the upstream standby.
         address: String,
     },
-    /// A primary, or one on its way to be.
+    /// A primary, or a member that is being promoted.
     Primary {
-        /// The epoch.
         epoch: Epoch,
-        /// Whether it is promoted.
         promoted: bool,
         /// The newest synchronous configuration that a barrier confirmed.
         confirmed: Option<Confirmed>,
-        /// Whether it is open for writes.
         writes_open: bool,
     },
 }
 
-/// What the agent does next.
+/// The agent's next action.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// Nothing.
     Nothing {
-        /// Why.
         why: &'static str,
     },
     /// Run `initdb`.
     Initialise,
-    /// Prove that nothing of an ended process tree is left, and record it.
+    /// Prove that the exited process tree is empty, and record that.
     ProveEnd,
     /// Kill the process tree, prove that it is empty, record that the epoch has ended.
     EndEpoch {
-        /// Which.
         epoch: Epoch,
-        /// Why.
         why: EndReason,
     },
-    /// Record that an epoch is never run, which this life of the guard cannot run.
+    /// Record that an epoch will never be run, because this guard incarnation cannot run it.
     Disown {
-        /// Which.
         epoch: Epoch,
     },
     /// Record the promise, and start as a sealed standby.
     StartSealed {
-        /// What to promise.
+        /// Epoch to promise.
         promise: Epoch,
     },
-    /// Record the promise, and seal the running standby; confirm where it is sealed already.
+    /// Record the promise and seal the running standby, or confirm an existing seal.
     Seal {
-        /// What to promise.
+        /// Epoch to promise.
         promise: Epoch,
     },
     /// Record that the epoch is held, and begin to renew its lease.
     Accept {
-        /// Which.
         epoch: Epoch,
     },
     /// Promote the sealed standby to the epoch's timeline.
     Promote {
-        /// Which.
         epoch: Epoch,
-        /// The configuration to promote with.
+        /// Synchronous configuration to promote with.
         sync: SyncConfig,
     },
-    /// Run with the newest configuration, and confirm it by a barrier.
+    /// Apply the newest synchronous configuration, and confirm it with a barrier.
     ConfirmSync {
-        /// All in force; the last is to be confirmed.
+        /// All configurations in effect; the last is to be confirmed.
         syncs: Vec<SyncConfig>,
     },
     /// Open for writes.
     OpenWrites {
-        /// The epoch that is active.
+        /// The active epoch.
         epoch: Epoch,
-        /// The configuration that it runs with: the one that a barrier confirmed here.
+        /// Synchronous configuration to run with: the one that a barrier confirmed on this server.
         sync: SyncConfig,
     },
-    /// Checkpoint, then stop in order, so that the target has everything.
+    /// Checkpoint, then shut down cleanly, so that the target has all WAL.
     HandOver {
-        /// Which epoch ends by it.
+        /// The epoch that ends.
         epoch: Epoch,
-        /// To whom.
         target: MemberName,
     },
-    /// Follow with the running standby: the duty's upstream where it has one, else the primary.
+    /// Point the running standby at the duty's upstream, or at the primary if it has none.
     Follow(FollowDuty),
-    /// Start as a standby that follows: for data that is consistent only with the primary's WAL.
+    /// Start directly as a streaming standby, for data that needs the primary's WAL to become
+    /// consistent.
     StartFollowing(FollowDuty),
-    /// Make our users in the stopped data directory, and call it the cluster's.
+    /// Create the internal roles in the stopped data directory, and record it as the cluster's
+    /// data.
     Adopt {
-        /// The system identifier that it must have.
+        /// Expected system identifier.
         system_id: SystemId,
-        /// Its timeline.
+        /// Timeline of the data.
         epoch: Epoch,
     },
-    /// Stop in order, and keep the data.
+    /// Shut down cleanly and keep the data.
     Retire,
     /// Stop, rewind to the primary's lineage, and follow.
     Rewind(FollowDuty),
-    /// Stop in order, to start again.
+    /// Shut down cleanly in order to start again.
     Restart,
-    /// Stop, keep the old directory aside, copy the primary, and follow.
+    /// Stop, set the old data directory aside, clone the primary, and follow.
     Clone(FollowDuty),
 }
 
 impl Action {
-    /// Its name, for the log.
+    /// Returns the action's name for log messages.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Nothing { .. } => "Nothing",
@@ -211,20 +200,17 @@ impl Action {
     }
 }
 
-/// Why an epoch ends at its holder.
+/// Reason why a primary ends its epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EndReason {
-    /// The lease runs out.
     LeaseExpired,
-    /// The control plane has closed it, or granted another.
+    /// The control plane closed the epoch or granted another.
     NotOurs,
-    /// PostgreSQL hangs.
     Hung,
-    /// Promotion did not succeed.
     PromotionFailed,
 }
 
-/// The next action. `now` is the agent's CLOCK_BOOTTIME.
+/// Returns the next action. `now` is the agent's `CLOCK_BOOTTIME`.
 pub fn reconcile(member: &MemberName, desired: &Desired, local: &Local, now: BootTime) -> Action {
     if local.process == Process::Ending {
         return Action::ProveEnd;
@@ -249,8 +235,8 @@ pub fn reconcile(member: &MemberName, desired: &Desired, local: &Local, now: Boo
     }
 }
 
-/// What a primary does while it gets ready to leave its role: the same as one that stays. How long it
-/// takes to get ready has no bound, and it may not even have opened for writes yet.
+/// Returns a primary's next action while it prepares a handover, as if it were staying primary. The
+/// preparation can take any time, and it may not even be open for writes yet.
 pub fn until_handover(
     member: &MemberName,
     desired: &Desired,
@@ -264,10 +250,10 @@ pub fn until_handover(
     reconcile(member, &stays, local, now)
 }
 
-/// Why the epoch that runs here has to end.
+/// Returns why the running epoch must end, if it must.
 fn must_end(epoch: Epoch, desired: &Desired, local: &Local, now: BootTime) -> Option<EndReason> {
-    // Only news ends an epoch: a view of the state that is older than the grant does not know it,
-    // and the lease is there for the case that no newer one comes.
+    // Only a newer state ends an epoch: a state older than the grant does not know of it. The lease
+    // covers the case that no newer state arrives.
     let lost = match desired {
         Desired::Primary(duty) => {
             let other_guard = Some(&duty.guard) != local.guard.as_ref()
@@ -276,7 +262,7 @@ fn must_end(epoch: Epoch, desired: &Desired, local: &Local, now: BootTime) -> Op
         }
         Desired::Follow(duty) => duty.epoch >= epoch,
         Desired::Sealed { promise } => *promise > epoch,
-        // It is shut down cleanly, as long as its lease allows.
+        // The server is shut down cleanly, as long as its lease allows.
         Desired::Register
         | Desired::Removed
         | Desired::Adopt { .. }
@@ -316,7 +302,7 @@ fn bootstrap(local: &Local) -> Action {
     match (&local.process, &local.data) {
         (_, Data::Unknown) => Action::Nothing { why: "the data directory cannot be read" },
         (Process::Down, Data::Empty) => Action::Initialise,
-        // Its own attempt, interrupted: it is resumed.
+        // Resume its own interrupted `initdb`.
         (Process::Down, _) if local.record.data == DataMark::Initialising => Action::Initialise,
         (_, Data::Present { .. }) => Action::Nothing { why: "the data directory exists" },
         _ => Action::Nothing { why: "the data directory is not empty" },
@@ -335,7 +321,7 @@ fn sealed(promise: Epoch, local: &Local) -> Action {
             (Data::Present { .. }, _) if mutant::without(Mutant::ReplacedCounts) => {
                 Action::StartSealed { promise }
             }
-            // It counts in no quorum all the same: it is there at once for the next primary.
+            // It still counts in no quorum, but is immediately available to the next primary.
             (Data::Present { .. }, mark) if judgeable(mark, local) => {
                 Action::StartSealed { promise }
             }
@@ -365,15 +351,14 @@ fn sealed(promise: Epoch, local: &Local) -> Action {
     }
 }
 
-/// Whether it can be told by lineage what has to be done with its data: where its log ends is known
-/// once it is sealed. A copy is judged like any other data where it can be started without the
-/// server that it was copied from. Whatever comes of it, it stays a copy that counts nowhere until
-/// it is proven anew.
+/// Checks whether the lineage can decide what to do with this data once sealing has fixed its WAL
+/// end. A clone qualifies if it can start without its source. Either way, it counts in no quorum
+/// until it has caught up again.
 fn judgeable(mark: DataMark, local: &Local) -> bool {
     match mark {
         DataMark::Intact => true,
-        // Of data that came from nobody knows where no number is believed.
-        // Nor can it be asked where the WAL that brings our users was not replayed.
+        // Data of unknown origin is not trusted. Adopted data cannot be queried until it has
+        // replayed the WAL that creates the internal roles.
         DataMark::Copied { source, .. } => {
             local.consistent && source != Epoch(0) && source != local.record.users_from
         }
@@ -386,8 +371,8 @@ fn primary(duty: &PrimaryDuty, local: &Local, now: BootTime) -> Action {
         return Action::Nothing { why: "the end of this epoch is recorded and reported" };
     }
     if local.guard.as_ref() != Some(&duty.guard) && !mutant::without(Mutant::GuardNotCompared) {
-        // The life of the guard that was granted the epoch is over, and a new one is told from it
-        // only after the old tree was proven empty.
+        // The guard that was granted the epoch is gone. A new guard is distinguished from it only
+        // after the old process tree was proven empty.
         return Action::Disown { epoch: duty.epoch };
     }
     let leased = local.lease.is_some_and(|lease| lease.may_write(duty.epoch, now))
@@ -420,7 +405,7 @@ fn primary(duty: &PrimaryDuty, local: &Local, now: BootTime) -> Action {
             let is_confirmed = |c: &Confirmed| {
                 c.syncs == duty.syncs || (duty.syncs.len() == 1 && c.syncs.last() == newest)
             };
-            // Never back to an older configuration, whatever an older view of the state says.
+            // Never return to an older configuration, even if a stale state asks for it.
             let newer = |c: &Confirmed| c.syncs.last().map(|s| s.seq) > newest.map(|s| s.seq);
             if confirmed.as_ref().is_some_and(|c| is_confirmed(c) || newer(c)) || newest.is_none() {
                 return Action::Nothing { why: "primary" };
@@ -431,10 +416,10 @@ fn primary(duty: &PrimaryDuty, local: &Local, now: BootTime) -> Action {
     }
 }
 
-/// The configuration with which a primary opens for writes now: the last one that it has confirmed,
-/// which is in force for as long as no newer one is confirmed. The newest may have been agreed on a
-/// moment ago: it needs a barrier first, and that must not wait for the opening, nor the opening for
-/// it. `None` where it does not open yet.
+/// Returns the synchronous configuration with which a primary may open for writes, or `None` if it
+/// may not yet. This is the last one it confirmed, which stays in effect until a newer one is
+/// confirmed. The newest may just have been committed and needs a barrier first; neither the
+/// barrier nor the opening may wait for the other.
 fn opens_with<'a>(
     duty: &'a PrimaryDuty,
     confirmed: Option<&'a Confirmed>,
@@ -453,25 +438,25 @@ fn follow(duty: &FollowDuty, local: &Local) -> Action {
     if local.record.promised > duty.epoch {
         return Action::Nothing { why: "it has promised a later epoch" };
     }
-    // What WAL is taken from; a rewind and the judgement by lineage are the primary's matter.
+    // Selects only the WAL source. Rewinds and lineage checks always use the primary.
     let stream = || if local.upstream_lost { duty.from_primary() } else { duty.clone() };
     let copy_anew = copy_anew(duty, local);
-    // It was started for the operator to choose from, and another was chosen.
+    // It was started as a candidate for an operator override, and another member was chosen.
     let passed_over = local.record.offered && !judgeable(local.record.data, local);
     match &local.process {
         Process::Down => follow_from_stopped(duty, stream, local),
-        // Nothing of it is to be believed, whatever it runs as.
+        // Externally promoted data is not trusted, whatever state it runs in.
         Process::Sealed { .. } | Process::Following { .. }
             if local.record.data == DataMark::Foreign =>
         {
             Action::Rewind(duty.clone())
         }
-        // A start may wait for ever, for WAL that nobody has.
+        // A start may wait forever for WAL that no member has.
         Process::Sealed { position: None, .. } if copy_anew || passed_over => {
             Action::Clone(duty.clone())
         }
         Process::Sealed { position: None, .. } => Action::Seal { promise: duty.epoch },
-        // Nothing is taken from an epoch that is not promised: an older view must never win later.
+        // Promise an epoch before taking its WAL, so that a stale state can never win later.
         Process::Sealed { .. } if local.record.promised < duty.epoch => {
             Action::Seal { promise: duty.epoch }
         }
@@ -494,8 +479,8 @@ fn follow(duty: &FollowDuty, local: &Local) -> Action {
         Process::Following { epoch, address } if *epoch == duty.epoch => {
             let stream = stream();
             if *address != stream.streams_from().1 {
-                // The same server at another address, or the other of primary and upstream. Both
-                // have only WAL of this epoch and of those before it in the lineage.
+                // Either the same server has a new address, or the source switches between primary
+                // and upstream. Both have only WAL of this epoch and its ancestors.
                 Action::Follow(stream)
             } else if local.source_lacks_wal || copy_anew {
                 Action::Clone(duty.clone())
@@ -505,8 +490,8 @@ fn follow(duty: &FollowDuty, local: &Local) -> Action {
                 Action::Nothing { why: "following" }
             }
         }
-        // It missed a change of primary: where its log ends has to be known first. A copy that was
-        // never consistent may not even get there without the primary that it was copied from.
+        // It missed a promotion, so its WAL end must be determined first. A clone that never became
+        // consistent may not get that far without its source.
         Process::Following { .. } if !judgeable(local.record.data, local) => {
             Action::Clone(duty.clone())
         }
@@ -515,8 +500,8 @@ fn follow(duty: &FollowDuty, local: &Local) -> Action {
     }
 }
 
-/// Whether the operator wants its data copied anew, and that was not done yet. Before the primary is
-/// active it may be the last to have an epoch: then nobody's word gives it up.
+/// Checks whether a requested reinitialization is still to be done. Until the primary is active,
+/// this member may be the last with an epoch's WAL, so no request may discard its data.
 fn copy_anew(duty: &FollowDuty, local: &Local) -> bool {
     duty.active && duty.expendable && duty.copy_anew.is_some_and(|id| local.record.copied_for < id)
 }
@@ -534,9 +519,9 @@ fn follow_from_stopped(
             Action::Clone(duty.clone())
         }
         (Data::Present { .. }, _) if spent => Action::Clone(duty.clone()),
-        // It is not even started: its timeline may have a number that a later epoch gets.
+        // Do not even start it: a later epoch may get its timeline ID.
         (Data::Present { .. }, DataMark::Foreign) => diverged(duty, local),
-        // It may be consistent only with WAL of the primary that it was copied from.
+        // It may need WAL from its clone source to become consistent.
         (Data::Present { .. }, DataMark::Copied { source, .. }) if source == duty.epoch => {
             Action::StartFollowing(stream())
         }
@@ -549,8 +534,8 @@ fn follow_from_stopped(
 
 fn diverged(duty: &FollowDuty, local: &Local) -> Action {
     if !duty.active && !duty.counted && !mutant::without(Mutant::RewindAtOnce) {
-        // Until the primary is active this member may be the one that covers the epoch before: its
-        // data is given up only where the primary waits for this very member.
+        // Until the primary is active, this member may be the one that covers the previous epoch.
+        // Discard its data only if the primary is waiting for this very member.
         Action::Nothing { why: "diverged; the primary is not active yet" }
     } else if local.rewind_failed {
         Action::Clone(duty.clone())

@@ -1,4 +1,5 @@
-//! What a member remembers of itself across every restart: written and synced before it matters.
+//! The durable per-member record that survives restarts. It is written and fsynced before anything
+//! relies on it.
 
 use quorate_types::{ClusterName, Epoch, GuardId, Lsn, MemberName, SystemId};
 use serde::{Deserialize, Serialize};
@@ -10,101 +11,97 @@ use crate::observation::Data;
 use crate::place::{Part, Place, Reached};
 use crate::restore::Displaced;
 
-/// The durable record of a member. It lies beside the data directory, never in it, so that a
-/// rewind or a clone does not replace it.
+/// The durable record of a member. It is stored outside the data directory so that a rewind or
+/// clone does not replace it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberRecord {
-    /// Which cluster it belongs to.
     pub cluster: ClusterName,
-    /// Whose record this is.
     pub member: MemberName,
-    /// The system identifier of its data, once it has any.
+    /// System identifier of its data, once it has any.
     pub system_id: Option<SystemId>,
-    /// The highest epoch that it has promised: it never again takes WAL of an older one, and
-    /// never holds an older one.
+    /// Highest promised epoch. The member never again accepts WAL from, or holds, an older one.
     pub promised: Epoch,
-    /// The highest epoch that it accepted as primary, with the data directory untouched by a
-    /// rewind or a clone since; 0 where there is none.
+    /// Highest epoch accepted as primary, if the data has not been rewound or cloned since;
+    /// otherwise 0.
     pub held: Epoch,
-    /// The last epochs that it held, also those from before its data was replaced; newest last.
+    /// Most recent epochs held as primary, including those from before its data was replaced;
+    /// newest last.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub led: Vec<Epoch>,
-    /// The highest epoch that it has ended: it never runs that or an older one again.
+    /// Highest ended epoch. The member never runs it, or an older one, again.
     pub ended: Epoch,
-    /// What is known of the data directory.
     pub data: DataMark,
-    /// The life of the guard that was started last, until its process tree was proven empty.
+    /// Most recently started guard incarnation, until its process tree is proven empty.
     pub running: Option<GuardId>,
-    /// The latest lives of the guard whose process trees were proven empty, newest last. Only they
-    /// prove a stop: another machine with the same configuration has none of them.
+    /// Most recent guard incarnations whose process trees were proven empty, newest last. Only
+    /// these prove a stop: another machine with the same configuration has none of them.
     pub emptied: Vec<GuardId>,
-    /// The last operation by which its data was copied anew; 0 for none.
+    /// ID of the last operation that reinitialized its data; 0 for none.
     #[serde(default)]
     pub copied_for: u64,
-    /// The highest generation of the control plane that it has obeyed: nothing of a lower one is
-    /// ever done again.
+    /// Highest control plane generation that the member has obeyed. Instructions from a lower one
+    /// are ignored.
     #[serde(default)]
     pub generation: Generation,
-    /// Whether it made the first data directory, and the operator's program that runs after that
-    /// has not run yet.
+    /// Whether this member ran `initdb` and the post-bootstrap hook has not run yet.
     #[serde(default)]
     pub bootstrap_hook: bool,
-    /// The epoch whose WAL brings our users into adopted data: a copy marked with it as its source
-    /// cannot be asked anything before that. 0 where the data was not adopted as a standby.
+    /// Epoch whose WAL creates the internal roles in adopted data. A clone marked with this source
+    /// cannot be queried before it replays that WAL. 0 unless the data was adopted as a standby.
     #[serde(default)]
     pub users_from: Epoch,
-    /// The life of an adopted cluster that all of this is of; 0 where none was adopted.
+    /// Incarnation of the adopted cluster that this record belongs to; 0 if none was adopted.
     #[serde(default)]
     pub life: u64,
-    /// Where its data lay when it was last seen; `None` in a record of an earlier version.
+    /// Volume on which the data was last seen; `None` in records from older versions.
     #[serde(default)]
     pub place: Option<Place>,
-    /// The last position that its data is known to have had on disk, while it counts.
+    /// Last LSN known to be on disk, while the data counts in quorums.
     #[serde(default)]
     pub reached: Option<Reached>,
-    /// What of its data lies elsewhere, and where that was last seen.
+    /// External WAL and tablespace directories, with the volumes on which they were last seen.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub parts: Vec<Part>,
-    /// Whether data that counts for nothing is started all the same, since the operator accepts loss
-    /// and it may be all that is left. It goes on to count for nothing.
+    /// Whether uncounted data is started anyway, because the operator accepts data loss and it may
+    /// be all that is left. It still counts in no quorum.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub offered: bool,
-    /// Its own data, while that is aside for restored data and may come back.
+    /// State of the original data, while it is set aside for a restore and may be put back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub displaced: Option<Displaced>,
 }
 
-/// How many emptied guards are remembered.
+/// Maximum number of emptied guards in the record.
 pub const EMPTIED_MAX: usize = 8;
-/// How many epochs are remembered that a member held.
+/// Maximum number of held epochs in the record.
 const LED_MAX: usize = 32;
 
-/// What is known of a data directory from what was done to it.
+/// Trust state of a data directory, based on what was done to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DataMark {
-    /// Nothing unfinished.
+    /// No operation on the data is unfinished.
     Intact,
-    /// `initdb` was begun: what is there is worth nothing until it is finished.
+    /// `initdb` has started; the contents are worthless until it finishes.
     Initialising,
-    /// A copy or a rewind was begun: what is there looks startable and is not.
+    /// A clone or rewind has started; the contents look startable but are not.
     Replacing,
-    /// A copy or a rewind is finished. It counts in no quorum until it has flushed past a position
-    /// that the primary had after it ended.
+    /// A clone or rewind has finished. The data counts in no quorum until it has flushed past an
+    /// LSN that the primary had afterwards.
     Copied {
-        /// The epoch of the primary that it was copied from; 0 where that is not known.
+        /// Epoch of the source primary; 0 if unknown.
         source: Epoch,
-        /// That position, once known.
+        /// The LSN to flush past, once known.
         until: Option<Lsn>,
     },
-    /// It holds WAL of a timeline that nobody was granted: somebody promoted it past the control
-    /// plane, or it streamed from one that was. It counts in no quorum, is never started, and is
-    /// rewound, or copied where that is doubtful.
+    /// The data has WAL of a timeline that was never granted: it was promoted outside the control
+    /// plane, or streamed from a server that was. It counts in no quorum, is never started, and is
+    /// rewound, or cloned if a rewind is doubtful.
     Foreign,
 }
 
 impl MemberRecord {
-    /// The record of a member that holds nothing.
+    /// Creates the record of a member without data.
     pub fn new(cluster: ClusterName, member: MemberName) -> Self {
         Self {
             cluster,
@@ -130,9 +127,9 @@ impl MemberRecord {
         }
     }
 
-    /// Forgets what it promised and held in another life of the cluster: one that was removed, and
-    /// whose data is not here any more, or is worth nothing by itself. Which of its guards have ended
-    /// stays known, and which generation of the control plane is obeyed.
+    /// Forgets the epochs promised and held in an earlier incarnation of the cluster, which was
+    /// removed and whose data is gone or worthless by itself. Keeps the guard history and the
+    /// control plane generation.
     pub fn begin_anew(&mut self, system_id: Option<SystemId>) {
         let (cluster, member) = (self.cluster.clone(), self.member.clone());
         let (running, emptied) = (self.running.take(), std::mem::take(&mut self.emptied));
@@ -140,9 +137,9 @@ impl MemberRecord {
         *self = Self { system_id, running, emptied, generation, ..Self::new(cluster, member) };
     }
 
-    /// Takes note of data that is there while the record knows of none. `known` says that it has run under
-    /// this record: earlier versions did not write down whose data that was, where another record of it
-    /// had been lost. Of any other data nobody knows that it has everything, whoever put it there.
+    /// Records data that exists although the record knows of none. `known` means that it has run
+    /// under this record: older versions did not store the system identifier after a record was
+    /// lost. Any other data is not known to be complete, and is marked as an unproven clone.
     pub fn meet(&mut self, system_id: SystemId, known: bool) {
         if self.system_id.is_some() || self.data != DataMark::Intact {
             return;
@@ -153,7 +150,7 @@ impl MemberRecord {
         }
     }
 
-    /// Has the data that is there count from here on.
+    /// Marks the existing data as intact, so that it counts from now on.
     pub fn trust(&mut self, data: &Data) {
         self.data = DataMark::Intact;
         if let Data::Present { system_id } = data {
@@ -161,7 +158,7 @@ impl MemberRecord {
         }
     }
 
-    /// Whether it has taken over the data that the cluster began with.
+    /// Checks whether this member has adopted the cluster's initial data.
     pub fn has_taken(&self, adopted: &Adopted) -> bool {
         self.life == adopted.life
             && self.system_id == Some(adopted.system_id)
@@ -169,15 +166,15 @@ impl MemberRecord {
             && self.data == DataMark::Intact
     }
 
-    /// Whether it is about data that is gone, of another cluster than the one with this system
-    /// identifier: its promises say nothing of that.
+    /// Checks whether the record describes deleted data of a cluster with a different system
+    /// identifier, so that its promises do not apply.
     pub fn is_of_another(&self, data: &Data, system_id: Option<SystemId>) -> bool {
         let other = self.system_id.is_some_and(|own| system_id.is_some_and(|id| id != own));
         *data == Data::Empty && other
     }
 
-    /// Whether it has made the data with this system identifier, for a cluster that had none, and
-    /// nothing has happened to it since.
+    /// Checks whether this member bootstrapped the data with this system identifier, and nothing
+    /// has happened to it since.
     pub fn has_made(&self, system_id: SystemId) -> bool {
         let first = Epoch(1);
         self.system_id == Some(system_id)
@@ -185,7 +182,7 @@ impl MemberRecord {
             && self.data == DataMark::Intact
     }
 
-    /// Notes that it holds an epoch as primary.
+    /// Records that the member holds `epoch` as primary.
     pub fn hold(&mut self, epoch: Epoch) {
         self.held = self.held.max(epoch);
         if self.led.last() != Some(&epoch) {
@@ -193,39 +190,39 @@ impl MemberRecord {
         }
     }
 
-    /// Whether data that last ran as the primary of `led` was promoted by somebody else. An epoch that
-    /// the member held before its data was replaced is its own: then somebody has put data of that time
+    /// Checks whether data that last ran as primary of `led` was promoted outside Quorate. An epoch
+    /// that the member held before its data was replaced does not count: then old data was put
     /// back.
     pub fn was_led_by_nobodys_leave(&self, led: Epoch) -> bool {
         led > self.held && !self.led.contains(&led)
     }
 
-    /// Notes that nothing of the process tree that ran last is left. Only a proof is remembered as
-    /// one.
+    /// Records that the last process tree has exited. It is added to the emptied guards only if
+    /// that is `proven`.
     pub fn note_ended(&mut self, proven: bool) {
         if let Some(guard) = self.running.take().filter(|_| proven) {
             keep_last(&mut self.emptied, guard, EMPTIED_MAX);
         }
     }
 
-    /// Whether it may run `epoch` as primary.
+    /// Checks whether the member may run `epoch` as primary.
     pub fn may_hold(&self, epoch: Epoch) -> bool {
         self.may_run(epoch) && self.data == DataMark::Intact
     }
 
-    /// Whether it may run `epoch` as primary where the operator's word gives it that, whatever its
-    /// data lacks. What nobody was granted, or was never finished, no word makes whole.
+    /// Checks whether the member may run `epoch` as primary by operator override, even if its data
+    /// lacks WAL. No override applies to externally promoted data or an unfinished `initdb`.
     pub fn may_be_given(&self, epoch: Epoch) -> bool {
         self.may_run(epoch) && self.counts_for_nothing()
     }
 
-    /// Whether its data is that of a copy that is not proven, or may be: it can be whole all the same.
+    /// Checks whether the data is, or may be, an unproven clone. It may still be complete.
     pub fn counts_for_nothing(&self) -> bool {
         matches!(self.data, DataMark::Copied { .. } | DataMark::Replacing)
     }
 
-    /// Whether such data is worth to be started for the operator to choose from. Where a part of it was
-    /// given up it is not: then the record knows of no data that could be replaced.
+    /// Checks whether uncounted data is worth starting as a candidate for an operator override. It
+    /// is not if part of it was discarded, in which case the record has no system identifier.
     pub fn may_be_whole(&self) -> bool {
         let given_up = self.data == DataMark::Replacing && self.system_id.is_none();
         self.counts_for_nothing() && !given_up
@@ -237,7 +234,7 @@ impl MemberRecord {
     }
 }
 
-/// Adds `newest`, and forgets the oldest beyond `most`.
+/// Appends `newest` and drops the oldest entries beyond `max_len`.
 fn keep_last<T>(all: &mut Vec<T>, newest: T, most: usize) {
     all.push(newest);
     all.drain(..all.len().saturating_sub(most));
@@ -254,7 +251,7 @@ mod tests {
         assert!(record.was_led_by_nobodys_leave(Epoch(2)));
         record.hold(Epoch(2));
         assert!(!record.was_led_by_nobodys_leave(Epoch(2)));
-        // It was rewound since, and counts for what it got then.
+        // The data was rewound since, which resets `held`.
         record.held = Epoch(0);
         assert!(!record.was_led_by_nobodys_leave(Epoch(2)));
         for other in [1, 3] {

@@ -1,15 +1,17 @@
-//! A whole cluster back in time: a member goes on from data that was restored from a backup.
+//! In-place point-in-time recovery (PITR) of a cluster: one member becomes primary from data
+//! restored from a backup.
 //!
-//! The data was made ready beside the member's own, its log cut at the target, while the cluster went
-//! on. The operation puts it into place and grants the next epoch to that member alone:
+//! The data is prepared next to the member's own, with its WAL truncated at the target, while the
+//! cluster keeps running. The operation then swaps it in and grants the next epoch to that member
+//! only:
 //!
-//! ```text
-//! the member has seen that the data is there -> the epoch is closed -> it puts its own data aside,
-//! the other one into place, and is sealed -> the next epoch is granted on the operator's word
-//! ```
+//! 1. The member reports that the restored data is present.
+//! 2. The epoch is closed.
+//! 3. The member sets its own data aside, moves the restored data into place, and is sealed.
+//! 4. The next epoch is granted by operator override.
 //!
-//! Until that grant it can be called off. Then the member puts its own data back: it may be what covers
-//! the epoch before.
+//! The operation can be canceled until that grant. The member then puts its own data back, because
+//! it may be needed to cover the previous epoch.
 
 use quorate_types::{Epoch, MemberName};
 use serde::{Deserialize, Serialize};
@@ -21,40 +23,34 @@ use crate::place::Reached;
 use crate::record::{DataMark, MemberRecord};
 use crate::state::{ClusterState, Operation, OperationKind};
 
-/// What a record said of data that was put aside for restored data, for as long as it may come back.
+/// Record fields of the data that was set aside for a restore, kept while it may be put back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Displaced {
-    /// By which operation.
+    /// ID of the restore operation.
     pub operation: u64,
-    /// What was known of it.
     pub data: DataMark,
-    /// The epoch that it held.
+    /// Highest epoch that the data held as primary.
     pub held: Epoch,
-    /// How far it was.
+    /// Last LSN known to be on disk.
     pub reached: Option<Reached>,
 }
 
-/// What a member does for the restore of its cluster.
+/// A member's next step in a restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Task {
-    /// See whether restored data is there, and can be started.
-    Look {
-        /// For which operation.
-        operation: u64,
-    },
-    /// Put its own data aside, and the restored data into its place.
-    Place {
-        /// For which operation.
-        operation: u64,
-    },
-    /// Put its own data back.
+    /// Check that the restored data is present and can be started.
+    Look { operation: u64 },
+    /// Set the member's data aside, and move the restored data into its place.
+    Place { operation: u64 },
+    /// Put the member's own data back.
     TakeBack {
-        /// By which operation it was put aside.
+        /// ID of the operation that set it aside.
         operation: u64,
     },
 }
 
-/// What `member` has to do for a restore now, before anything else, where it is asked to be `wanted`.
+/// Returns the restore step that `member` must perform before anything else, given its desired
+/// state.
 pub fn task(
     state: &ClusterState,
     member: &MemberName,
@@ -64,7 +60,7 @@ pub fn task(
     let own = state.restoring().filter(|(_, chosen)| *chosen == member).map(|(op, _)| op.id);
     let displaced = record.displaced.map(|d| d.operation);
     match (wanted, displaced) {
-        // Somebody else is primary.
+        // Another member is primary.
         (Desired::Follow(_), Some(operation)) => Some(Task::TakeBack { operation }),
         (Desired::Sealed { .. }, Some(operation)) => {
             let ended = state.operation.as_ref().is_none_or(|op| op.id != operation);
@@ -83,15 +79,15 @@ pub fn task(
 }
 
 impl MemberRecord {
-    /// What is to be told of restored data, as far as the record knows of it.
+    /// Returns the restore status to report, as far as the record knows it.
     pub fn restored(&self) -> Option<Restored> {
         let operation = self.displaced?.operation;
         let placed = self.data != DataMark::Replacing;
         Some(Restored { operation, placed, problem: String::new() })
     }
 
-    /// Notes that its data is about to be put aside for that of this operation. What is there is worth
-    /// nothing until that is done.
+    /// Records that the data is about to be set aside for this restore. The directory is unusable
+    /// until the swap is complete.
     pub fn displace(&mut self, operation: u64) {
         if self.displaced.is_none_or(|d| d.operation != operation) {
             let (data, held, reached) = (self.data, self.held, self.reached);
@@ -101,8 +97,8 @@ impl MemberRecord {
         self.offered = false;
     }
 
-    /// Notes that the restored data is in its place. It counts in no quorum: the operator's word alone
-    /// lets it lead.
+    /// Records that the restored data is in place. It counts in no quorum, and can become primary
+    /// only by operator override.
     pub fn take_restored(&mut self, data: &Data) {
         if let Data::Present { system_id } = data {
             self.system_id = Some(*system_id);
@@ -110,7 +106,8 @@ impl MemberRecord {
         (self.data, self.offered) = (DataMark::Copied { source: Epoch(0), until: None }, true);
     }
 
-    /// Notes that its own data is back, or, where it is gone, that what is there is to be copied anew.
+    /// Records that the original data is back or, if it is lost, that the current data must be
+    /// cloned again.
     pub fn take_back(&mut self, is_back: bool) {
         let Some(was) = self.displaced.take() else { return };
         self.offered = false;
@@ -122,7 +119,7 @@ impl MemberRecord {
 }
 
 impl ClusterState {
-    /// The restore under way that was granted no epoch yet, and whose data it is.
+    /// Returns the running restore operation and its member, until it is granted an epoch.
     pub fn restoring(&self) -> Option<(&Operation, &MemberName)> {
         let op = self.operation.as_ref().filter(|op| op.epoch == self.epoch)?;
         match &op.kind {
@@ -132,7 +129,7 @@ impl ClusterState {
     }
 }
 
-/// While restored data is to take over nobody else is granted the epoch, and not to other data.
+/// During a restore, rejects any grant except to the restoring member for its restored data.
 pub(super) fn expect_restored(state: &ClusterState, grant: &Grant) -> Result<(), Rejection> {
     let Some((op, member)) = state.restoring() else { return Ok(()) };
     let restored = grant.member == *member

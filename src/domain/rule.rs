@@ -1,50 +1,50 @@
-//! The table of rules: every name by which a refusal, or a reason of the planner, can be looked up.
+//! The rule table: the stable name, error code and hint of every refusal and planner finding.
 //!
-//! The enums that refuse keep their data and their texts, and say which rule they are. What to do
-//! about it, and what kind of answer a caller gets, stands here once. `docs/trouble.md` explains
-//! each rule, and a test holds it to this table.
+//! The error enums keep their data and messages, and name their rule. The hint and the code
+//! returned to callers are defined only here. The troubleshooting guide explains each rule, and a
+//! test checks it against this table.
 
-/// What stands against something, or what is waited for.
+/// A named reason for a refusal or a wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rule {
-    /// Its name, for programs and for the manual. It does not change between versions.
+    /// Name for programs and the manual. Stable across versions.
     pub name: &'static str,
-    /// What to do about it, for a person; empty where it passes, or where the text of the refusal
-    /// says it.
+    /// Hint for the operator; empty if the condition resolves itself or the message already says
+    /// what to do.
     pub hint: &'static str,
-    /// What kind of refusal it is.
     pub code: Code,
 }
 
-/// Kinds of refusals, as callers tell them apart.
+/// Category of a refusal, for callers to tell them apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Code {
-    /// The request makes no sense.
+    /// The request is malformed.
     Invalid,
-    /// What it is about does not exist.
+    /// The target does not exist.
     Missing,
-    /// What it would make exists.
+    /// The object to create already exists.
     Exists,
-    /// Something stands against it.
+    /// A precondition failed.
     Refused,
-    /// It was decided on an older state: look again.
+    /// The request was based on an outdated state; read the state again.
     Stale,
-    /// Nobody can answer now. Nothing was changed.
+    /// No node can answer now. Nothing was changed.
     Unavailable,
-    /// It may happen, or not.
+    /// The request may or may not take effect.
     Unknown,
-    /// There are as many as there may be.
+    /// A limit was reached.
     Exhausted,
-    /// It is meant for somebody else, or the caller may not.
+    /// The request is for another control plane, or the caller lacks permission.
     Denied,
-    /// The caller has not shown who he is.
+    /// The caller is not authenticated.
     Unproven,
 }
 
-/// Names, with the code and the hint that they share. Makes `rule!("name")`, which takes no other.
+/// Defines rules in groups that share a code and hint. Generates `rule!("name")`, which accepts
+/// only these names.
 macro_rules! rules {
     ($($($name:tt)|+ => $code:ident $hint:literal;)+) => {
-        /// The rule of that name.
+        /// Expands to the rule with this name.
         #[macro_export]
         macro_rules! rule {
             $($(($name) => {
@@ -53,14 +53,14 @@ macro_rules! rules {
         }
 
         impl Rule {
-            /// All of them.
+            /// All rules.
             pub const ALL: &[Self] = &[$($(rule!($name)),+),+];
         }
     };
 }
 
 rules! {
-    // Requests, and who answers them
+    // Requests and routing
     "request.valid" => Invalid "correct the request";
     "request.id-unused" => Refused "";
     "schedule.valid" => Invalid "see `hactl operation list`";
@@ -78,7 +78,7 @@ rules! {
         Stale "the cluster has moved on: look at `hactl status` and try again";
     "epoch.stop-proven" | "lineage.valid" | "sync.valid" | "operation.checks" | "settled" =>
         Refused "";
-    // Who may call
+    // Access control
     "access.closed" => Unproven "run hactl on a node as root, or ask an administrator for a key: \
         `hactl access add`";
     "access.key" | "access.key-ended" => Unproven "ask an administrator for another key";
@@ -94,7 +94,7 @@ rules! {
     "key.exists" => Missing "see `hactl access`";
     "key.bound" => Exhausted "remove some";
     "key.digest" => Invalid "";
-    // The first data, and data that is there
+    // Bootstrap and adoption
     "bootstrap.all-members" => Refused "start hanode on that member's node, and see that it \
         reaches the controllers; if the member is not to exist, take it out of bootstrap_members";
     "bootstrap" => Refused "mend the cause on that node; hanode tries again";
@@ -179,7 +179,7 @@ rules! {
         Refused "install the newer version there, or name another standby";
     "switchover.target-sealed" =>
         Refused "nothing: if it does not answer in time, the best of the others takes over";
-    // Takeovers, and who confirms commits
+    // Failovers and synchronous replication
     "takeover.read-quorum" | "recovery.all-sealed" => Refused "wait for the missing members, or \
         start them: they may have acknowledged commits that nobody else has";
     "takeover.candidate" => Refused "start members that may be primary, or take their tags \
@@ -199,7 +199,7 @@ rules! {
     "takeover.proven-stop" | "takeover.room" | "takeover.silenced" | "sync.floor" | "sync.joint-change" => Refused "";
     "sync.write-quorum" => Refused "see below why the standbys do not stream, and bring them back; \
         with a lower write_quorum_min commits go on without them";
-    // Specifications
+    // Cluster configuration
     "spec.valid" => Invalid "";
     "spec.catalogue" => Unavailable "start a member, and try again in a moment; or take it \
         unchecked with --no-validate";

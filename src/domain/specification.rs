@@ -1,8 +1,8 @@
-//! The specification of a cluster as it changes: its revisions, what differs between two of them,
-//! and what members say of the one that they run with.
+//! Revisions of the cluster configuration (spec), diffs between them, and members' reports on the
+//! revision they run.
 //!
-//! Pure. What a specification is stands in [`crate::state`]; `apply::spec` changes it. Below are its
-//! keys, and what can be wrong with their values.
+//! This module is pure. The spec itself is defined in [`super::state`] and changed by `apply`. The
+//! submodules list its options and validate their values.
 
 pub mod access;
 mod keys;
@@ -32,74 +32,73 @@ use quorate_types::WallMillis;
 use crate::alarm::bounded;
 use crate::state::{ClusterSpec, SynchronousMode};
 
-/// Most revisions of a specification that are kept, the newest included.
+/// Maximum number of retained spec revisions, including the newest.
 pub const REVISIONS_MAX: usize = 10;
-/// Most changes that an event lists.
+/// Maximum number of changes in one event.
 pub const CHANGES_MAX: usize = 20;
-/// Most settings that a member reports as waiting for a restart.
+/// Maximum number of pending-restart settings in a member's report.
 pub const PENDING_MAX: usize = 16;
-/// Most bytes of all names, values and lines of one specification: ten of them are kept, and each
-/// is an entry of the Raft log.
+/// Maximum total bytes of names, values and lines in one spec. Ten revisions are retained, and each
+/// is a Raft log entry.
 pub const SPEC_BYTES_MAX: usize = 64 * 1024;
-/// Most roles, and most databases, that a specification names.
+/// Maximum number of roles, and of databases, in a spec.
 pub const OBJECTS_MAX: usize = 100;
 
-/// A database that has to exist.
+/// A database that must exist.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DatabaseSpec {
-    /// Its name.
     pub name: String,
-    /// The role that owns it where it is made; `None` for the superuser.
+    /// Owner when the database is created; `None` for the superuser.
     #[serde(default)]
     pub owner: Option<String>,
-    /// Extensions that have to exist in it.
+    /// Extensions that must be installed in it.
     #[serde(default)]
     pub extensions: Vec<String>,
 }
 
-/// A role that has to exist.
+/// A role that must exist.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoleSpec {
-    /// Its name.
     pub name: String,
-    /// Whether it may log in.
+    /// Whether the role has `LOGIN`.
     #[serde(default)]
     pub login: bool,
     /// Roles that it is a member of.
     #[serde(default)]
     pub in_roles: Vec<String>,
-    /// The file with its password on the nodes, read where the role is made. Never the password.
+    /// Path of the password file on the nodes, read when the role is created. The password itself
+    /// is never stored here.
     #[serde(default)]
     pub password_file: Option<String>,
 }
 
-/// One revision of a specification.
+/// One revision of a spec.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct SpecRevision {
-    /// Its number, growing by one from 1.
+    /// Sequential revision number, starting at 1.
     pub revision: u64,
-    /// When it came to be, by the proposer's wall clock.
+    /// Creation time, by the proposer's wall clock.
     pub at: WallMillis,
-    /// Who asked for it.
+    /// User who requested the change.
     pub by: String,
-    /// What it changed, as the history tells it.
+    /// Changes from the previous revision, as stored in the history.
     pub changes: Vec<SpecChange>,
-    /// Why it came to be, where nobody asked.
+    /// Reason for an automatic revision (a rollback).
     #[serde(default)]
     pub why: Option<String>,
-    /// All of it.
+    /// The complete spec.
     pub spec: ClusterSpec,
 }
 
-/// One difference between two specifications.
+/// One difference between two specs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpecChange {
-    /// Which key, such as `parameters.work_mem` or `hba`.
+    /// Option name, such as `parameters.work_mem` or `hba`.
     pub key: String,
-    /// What it was; `None` where it was not there.
+    /// Previous value; `None` if it was added.
     #[serde(default)]
     pub old: Option<String>,
-    /// What it is; `None` where it is not there any more.
+    /// New value; `None` if it was removed.
     #[serde(default)]
     pub new: Option<String>,
 }
@@ -110,12 +109,13 @@ impl SpecChange {
         Self { key: key.into(), old: text(old), new: text(new) }
     }
 
-    /// The same as it is kept in histories: bounded, and without what can hold a password.
+    /// Returns the change as stored in histories: truncated, and without values that may hold a
+    /// password.
     pub fn for_history(&self) -> Self {
         self.without_secrets(secrets::is_hidden_in_stored_history)
     }
 
-    /// The same as people are shown it.
+    /// Returns the change as shown to users, with possible secrets redacted.
     pub fn shown(&self) -> Self {
         self.without_secrets(may_be_secret)
     }
@@ -131,69 +131,67 @@ impl SpecChange {
     }
 }
 
-/// A setting that waits for a restart of PostgreSQL.
+/// A setting that takes effect only after PostgreSQL restarts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingSetting {
-    /// Its name.
     pub name: String,
-    /// The value that PostgreSQL runs with.
+    /// Current value.
     pub running: String,
-    /// The value that it will have.
+    /// Value after the restart.
     pub wanted: String,
-    /// What has to be done first; empty where a restart is all.
+    /// Action required before the restart; empty if a restart is enough.
     #[serde(default)]
     pub first: String,
 }
 
 impl PendingSetting {
-    /// The running and the wanted value, as everybody may see them.
+    /// Returns the running and wanted values, with secrets redacted.
     pub fn shown_values(&self) -> (&str, &str) {
         (shown_value(&self.name, &self.running), shown_value(&self.name, &self.wanted))
     }
 }
 
-/// A revision that PostgreSQL does not run with.
+/// A spec revision that a member's PostgreSQL rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RefusedSpec {
-    /// Which revision.
     pub revision: u64,
-    /// The last one that PostgreSQL ran with here; 0 where none is known.
+    /// Last revision that ran on this member; 0 if unknown.
     pub last_good: u64,
-    /// The setting that PostgreSQL named; empty where it named none.
+    /// Setting named in PostgreSQL's error; empty if none.
     #[serde(default)]
     pub setting: String,
-    /// What it said.
+    /// PostgreSQL's error message.
     pub why: String,
 }
 
-/// What a member says of the specification that its PostgreSQL runs with.
+/// A member's report on the spec that its PostgreSQL runs with.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettingsReport {
-    /// The revision whose settings are in its files; 0 where that is not known.
+    /// Revision written to its configuration files; 0 if unknown.
     #[serde(default)]
     pub revision: u64,
-    /// The major version of PostgreSQL; 0 where that is not known.
+    /// PostgreSQL major version; 0 if unknown.
     #[serde(default)]
     pub major: u32,
     /// Settings that wait for a restart, at most [`PENDING_MAX`].
     #[serde(default)]
     pub pending: Vec<PendingSetting>,
-    /// Set where PostgreSQL does not take what the specification says: the last good settings stay.
+    /// Set if PostgreSQL rejects the spec. The last good settings stay in effect.
     #[serde(default)]
     pub refused: Option<RefusedSpec>,
-    /// Whether it encrypts connections.
+    /// Whether the server encrypts connections.
     #[serde(default)]
     pub encrypts: bool,
-    /// Libraries of `shared_preload_libraries` that it runs with.
+    /// Libraries loaded through `shared_preload_libraries`.
     #[serde(default)]
     pub preloaded: Vec<String>,
-    /// Libraries on its node that can be loaded by their plain names; `None` where that is not known.
+    /// Libraries on the node that can be loaded by plain name; `None` if unknown.
     #[serde(default)]
     pub libraries: Option<BTreeSet<String>>,
 }
 
 impl SettingsReport {
-    /// The same with texts as they are kept and sent.
+    /// Truncates lists and texts to the limits for storage and transmission.
     pub fn bounded(mut self) -> Self {
         self.pending.truncate(PENDING_MAX);
         for p in &mut self.pending {
@@ -208,7 +206,7 @@ impl SettingsReport {
 }
 
 impl crate::state::ClusterState {
-    /// Whether the revision in force is one that nobody asked for: a refused one was taken back.
+    /// Checks whether the current revision is the automatic rollback of a rejected one.
     pub fn is_rolled_back(&self) -> bool {
         let last = self.spec_history.back();
         last.is_some_and(|r| r.revision == self.spec_revision && r.why.is_some())
@@ -216,8 +214,8 @@ impl crate::state::ClusterState {
 }
 
 impl ClusterSpec {
-    /// This specification with what PostgreSQL reads of `other`: parameters, and rules of access.
-    /// The rest, which is the control plane's, stays.
+    /// Returns this spec with the PostgreSQL parameters, `hba` and `ident` of `other`. Control
+    /// plane options are unchanged.
     pub fn with_server_files_of(&self, other: &ClusterSpec) -> ClusterSpec {
         ClusterSpec {
             parameters: other.parameters.clone(),
@@ -227,7 +225,7 @@ impl ClusterSpec {
         }
     }
 
-    /// Bytes of everything in it that an operator writes.
+    /// Returns the total size in bytes of all operator-supplied text.
     pub fn bytes(&self) -> usize {
         let parameters = self.parameters.iter().map(|(k, v)| k.len() + v.len());
         let lines = self.hba.iter().chain(&self.ident).map(String::len);
@@ -243,7 +241,8 @@ impl ClusterSpec {
     }
 }
 
-/// What differs between two specifications, key by key, in the order of the keys.
+/// Returns the differences between two specs, sorted by option name, followed by changed `hba` and
+/// `ident` lines.
 pub fn differences(old: &ClusterSpec, new: &ClusterSpec) -> Vec<SpecChange> {
     let (a, b) = (keys(old), keys(new));
     let names: BTreeSet<&String> = a.keys().chain(b.keys()).collect();
@@ -263,7 +262,7 @@ pub fn differences(old: &ClusterSpec, new: &ClusterSpec) -> Vec<SpecChange> {
     changes
 }
 
-/// Every key but the lists of lines, with its value as text.
+/// Returns every option except the line lists, with its value as text.
 fn keys(spec: &ClusterSpec) -> BTreeMap<String, String> {
     let mut all = BTreeMap::new();
     let mut put = |key: &str, value: String| _ = all.insert(key.to_owned(), value);
@@ -332,7 +331,7 @@ fn lines(key: &str, old: &[String], new: &[String], changes: &mut Vec<SpecChange
     }
 }
 
-/// The word for a mode, as in a configuration file.
+/// Returns the mode's name as written in a configuration file.
 pub fn mode_name(mode: SynchronousMode) -> &'static str {
     match mode {
         SynchronousMode::Quorum => "quorum",

@@ -11,7 +11,8 @@ use crate::observation::Report;
 use crate::present::Present;
 use crate::state::Phase;
 
-/// The backup process reports every second. An older statement means that it hangs or has exited.
+/// Maximum age of the backup process's status. It reports every second, so an older one means that
+/// it hangs or has exited.
 pub(crate) const STALE_MS: u64 = 20_000;
 
 /// The state of a member of a standby cluster whose PostgreSQL runs and answers.
@@ -35,7 +36,8 @@ pub struct Following {
 }
 
 impl Following {
-    /// The state in a member's report, unless it is stale. Both times are of the member's own clock.
+    /// Extracts the state from a member's report, unless it is stale. Both times are from the
+    /// member's own clock.
     pub fn of(report: &Report) -> Option<&Self> {
         let coverage = report.backups.as_ref()?;
         let age_ms = report.about.wall.0.saturating_sub(coverage.looked.0);
@@ -55,7 +57,7 @@ pub struct StandbyCluster<'a> {
 }
 
 impl<'a> StandbyCluster<'a> {
-    /// `None` for any other cluster.
+    /// Builds the view of a standby cluster; `None` for any other cluster.
     pub fn of(present: &Present<'a>) -> Option<Self> {
         if present.state.phase != Phase::AwaitingMembers {
             return None;
@@ -72,7 +74,7 @@ impl<'a> StandbyCluster<'a> {
         self.following.iter().find(|(member, _)| *member == name).map(|(_, state)| *state)
     }
 
-    /// The cluster in one clause.
+    /// Summarizes the cluster in one clause.
     pub fn summary(&self) -> String {
         let (following, members) = (self.following.len(), self.members);
         match self.source.as_str() {

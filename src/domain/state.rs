@@ -1,7 +1,8 @@
-//! The replicated state of the control plane: what the Raft group agrees on.
+//! Types of the control plane's Raft-replicated state: clusters, specs, members, tenures and
+//! operations.
 //!
-//! Owns the shapes only; `apply` changes them. Every map is ordered, so that equal states are
-//! equal byte for byte on every node.
+//! Only `apply` changes them. Every map is ordered, so that equal states are byte-identical on
+//! every node.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -27,16 +28,16 @@ use crate::token::Answered;
 pub use quorate_types::Tags;
 use quorate_types::{ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis};
 
-/// Most events that a cluster's history keeps; the oldest go first.
+/// Maximum number of events in a cluster's history; the oldest are evicted first.
 pub const HISTORY_MAX: usize = 400;
 
-/// Most finished operations that a cluster remembers.
+/// Maximum number of finished operations retained per cluster.
 pub const OPERATIONS_MAX: usize = 50;
 
-/// Everything that the control plane knows for certain.
+/// The complete replicated state of the control plane.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct ControlState {
-    /// Every cluster by name. Copies of the state share those that are not changed.
+    /// Clusters by name. Copies of the state share unchanged clusters.
     #[serde(default)]
     pub clusters: BTreeMap<ClusterName, Common<ClusterState>>,
     /// The nodes of the control plane itself.
@@ -45,29 +46,28 @@ pub struct ControlState {
     /// Clusters that were removed, oldest first.
     #[serde(default)]
     pub removed_clusters: VecDeque<RemovedCluster>,
-    /// The features that every controller and agent knows, and that may be used.
+    /// Feature level that every controller and agent supports, and that may be used.
     #[serde(default, skip_serializing_if = "Level::is_first")]
     pub level: Level,
-    /// Who may do what, and who did.
+    /// API access control and its audit log.
     #[serde(default, skip_serializing_if = "Access::is_default")]
     pub access: Access,
 }
 
 impl ControlState {
-    /// The cluster of that name.
     pub fn cluster(&self, name: &ClusterName) -> Option<&ClusterState> {
         self.clusters.get(name).map(|cluster| &**cluster)
     }
 
-    /// The clusters that were changed since the state was `before`, and those that are new. It costs a look at
-    /// each, and no comparison.
+    /// Returns the clusters that were changed or added since `before`. Compares pointers, not
+    /// contents.
     pub fn changed_since<'a>(&'a self, before: &Self) -> Vec<&'a ClusterName> {
         if std::ptr::eq(self, before) {
             return Vec::new();
         }
         let mut known = before.clusters.iter().peekable();
         let mut is_changed = |name: &ClusterName, cluster: &Common<ClusterState>| {
-            // Nearly all are the very same, which spares putting their names in order.
+            // Fast path: nearly all clusters are unchanged, which avoids ordering their names.
             if known.next_if(|(other, was)| was.is(cluster) && *other == name).is_some() {
                 return false;
             }
@@ -83,18 +83,17 @@ impl ControlState {
 /// One PostgreSQL cluster: a primary with its standbys.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ClusterState {
-    /// What the operator asked for.
+    /// Current cluster configuration.
     pub spec: ClusterSpec,
-    /// Number of that specification, growing by one with every change of it.
+    /// Revision of `spec`, incremented by every change.
     #[serde(default = "first_revision")]
     pub spec_revision: u64,
-    /// The latest revisions, oldest first, the one in force included once it was changed. Bounded by
-    /// [`crate::specification::REVISIONS_MAX`].
+    /// Most recent revisions, oldest first. Includes the current one once the spec has been
+    /// changed. Bounded by `REVISIONS_MAX`.
     #[serde(default)]
     pub spec_history: VecDeque<SpecRevision>,
-    /// How far the cluster has come to life.
     pub phase: Phase,
-    /// The data that the cluster began with, where that was adopted.
+    /// Details of the initial data, if the cluster was adopted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adopted: Option<Adopted>,
     /// Set once by `initdb` (or adoption), checked at every join.
@@ -103,81 +102,80 @@ pub struct ClusterState {
     /// Registered members by name.
     #[serde(default)]
     pub members: BTreeMap<MemberName, Member>,
-    /// Members that are to be removed, and count until they need not any more.
+    /// Members being removed. They still count in quorums until they are no longer needed.
     #[serde(default)]
     pub leaving: BTreeMap<MemberName, Leaving>,
-    /// Names that were removed: they do not register by themselves.
+    /// Removed members, which cannot register again automatically.
     #[serde(default)]
     pub removed: BTreeMap<MemberName, Removed>,
     /// The highest epoch that was ever granted.
     #[serde(default)]
     pub epoch: Epoch,
-    /// The leadership of `epoch`; `None` until the cluster has data.
+    /// The tenure of `epoch`; `None` until the cluster has data.
     #[serde(default)]
     pub tenure: Option<Tenure>,
-    /// Synchronous configurations in force, oldest first. More than one while one is being changed
-    /// for another; a takeover must cover them all.
+    /// Synchronous configurations in effect, oldest first. There are several during a change, and a
+    /// failover must cover them all.
     #[serde(default)]
     pub syncs: Vec<SyncConfig>,
-    /// Which epoch begins where in the log of the last promoted member.
+    /// Start LSN of each epoch in the WAL of the last promoted member.
     #[serde(default)]
     pub lineage: Lineage,
-    /// The operation under way, at most one.
+    /// The running cluster-wide operation.
     #[serde(default)]
     pub operation: Option<Operation>,
-    /// Operations of single members under way, by member.
+    /// Running per-member operations.
     #[serde(default)]
     pub jobs: BTreeMap<MemberName, Operation>,
-    /// Operations that are to begin later, by number.
+    /// Scheduled operations by ID.
     #[serde(default)]
     pub scheduled: BTreeMap<u64, Operation>,
-    /// Set while nothing is to happen by itself: no epoch is granted, and none is closed.
+    /// Set while automatic failover is paused: no epoch is granted or closed.
     #[serde(default)]
     pub paused: Option<Paused>,
     /// Finished operations, oldest first, bounded by [`OPERATIONS_MAX`].
     #[serde(default)]
     pub finished: VecDeque<FinishedOperation>,
-    /// Requests that were carried out, oldest first, bounded by [`crate::token::REQUESTS_MAX`].
+    /// Completed idempotent requests, oldest first, bounded by `REQUESTS_MAX`.
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
     pub requests: VecDeque<Answered>,
-    /// Times of the latest epochs that ended in a crash, as the proposers read them.
+    /// Times of the most recent epochs that ended in a crash, by the proposers' wall clocks.
     #[serde(default)]
     pub crashes: Vec<WallMillis>,
-    /// What happened, oldest first, bounded by [`HISTORY_MAX`].
+    /// Cluster events, oldest first, bounded by [`HISTORY_MAX`].
     #[serde(default)]
     pub history: VecDeque<Event>,
-    /// Alarms that hold, by member.
+    /// Active alarms by member.
     #[serde(default)]
     pub alarms: BTreeMap<MemberName, Vec<Alarm>>,
-    /// The last notice of each member that was taken into the history.
+    /// Sequence number of each member's last notice recorded in the history.
     #[serde(default)]
     pub noticed: BTreeMap<MemberName, Sequence>,
-    /// How far the primary of an epoch was when it was last noted, and when that was, by the
-    /// proposer's wall clock. Kept where `max_lag_bytes` is measured by it.
+    /// Last recorded epoch and LSN of the primary. Maintained only if `max_lag_bytes` is set.
     #[serde(default)]
     pub primary_end: Option<(Epoch, Lsn)>,
     /// The catch-up that was ordered for the closed epoch, until the next one is granted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub catch_up: Option<crate::catch_up::CatchUp>,
-    /// When `primary_end` was noted.
+    /// When `primary_end` was recorded, by the proposer's wall clock.
     #[serde(default)]
     pub primary_end_at: WallMillis,
-    /// Set while this state is not proven to be the newest: after a recovery of the control plane.
+    /// Set after a control plane recovery, while this state is not proven to be the newest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verify: Option<Verify>,
-    /// Number of the next event.
+    /// ID of the next event.
     #[serde(default)]
     pub next_event: u64,
-    /// Number of the next operation.
+    /// ID of the next operation.
     #[serde(default)]
     pub next_operation: u64,
-    /// Number of the next synchronous configuration.
+    /// Sequence number of the next synchronous configuration.
     #[serde(default)]
     pub next_sync: u64,
 }
 
 impl ClusterState {
-    /// A cluster that has a name and a specification, and nothing else yet.
+    /// Creates a cluster with a spec but no members or data.
     pub fn new(spec: ClusterSpec) -> Self {
         Self {
             spec,
@@ -213,23 +211,24 @@ impl ClusterState {
         }
     }
 
-    /// The leadership that is open: granted and not closed.
+    /// Returns the tenure if it is granted and not closed.
     pub fn open_tenure(&self) -> Option<&Tenure> {
         self.tenure.as_ref().filter(|t| t.closed.is_none())
     }
 
-    /// The member that is primary and open for writes, by the agreed state.
+    /// Returns the primary that is open for writes according to the replicated state.
     pub fn active_primary(&self) -> Option<&MemberName> {
         self.open_tenure().filter(|t| matches!(t.stage, Stage::Active { .. })).map(|t| &t.member)
     }
 
-    /// Whether commits of this primary may wait for that member: it may confirm, and does not leave.
+    /// Checks whether commits of `primary` may wait for `member`: it is eligible and not being
+    /// removed.
     pub fn may_confirm(&self, member: &MemberName, primary: &MemberName) -> bool {
         !self.leaving.contains_key(member)
             && self.members.get(member).is_some_and(|m| m.may_confirm(primary))
     }
 
-    /// The synchronous configuration that the primary has to run with: the newest in force.
+    /// Returns the newest synchronous configuration, which the primary must run with.
     pub fn current_sync(&self) -> Option<&SyncConfig> {
         self.syncs.last()
     }
@@ -239,53 +238,59 @@ fn first_revision() -> u64 {
     1
 }
 
-/// What the operator asked for. It comes from the first configuration that names the cluster, and
-/// is the same for every node from then on: leases rest on one set of times, not on many files. The
-/// operator changes it by `Change::UpdateSpec`, but for `timing` and `bootstrap_members`.
+/// The cluster configuration.
+///
+/// It comes from the first configuration file that names the cluster, and is then the same for
+/// every node, because lease safety needs a single set of timings. `Change::UpdateSpec` can change
+/// everything except `timing` and `bootstrap_members`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterSpec {
-    /// Times of the lease protocol.
+    /// Timing of the lease protocol.
     pub timing: Timing,
     /// `initdb` runs only once all of these have reported that they hold no data.
     pub bootstrap_members: Vec<MemberName>,
-    /// How commits wait for standbys.
+    /// Synchronous replication mode.
     pub synchronous: SynchronousMode,
     /// W: how many standbys must have flushed a commit before it is acknowledged.
     pub write_quorum: u32,
-    /// How far W may be lowered where standbys are gone: at most `write_quorum`. With the same
-    /// number commits wait rather than being confirmed by fewer; with 0 a primary that no standby
-    /// follows goes on alone, and then only it itself can be promoted.
+    /// Minimum to which W is lowered when standbys are lost; at most `write_quorum`. If they are
+    /// equal, commits wait instead of being acknowledged by fewer standbys. With 0, a primary
+    /// without standbys continues alone, and then only it can be promoted.
     #[serde(default = "default_write_quorum_min")]
     pub write_quorum_min: u32,
-    /// How long a synchronous standby must be gone, or lag, before it leaves the configuration, in
-    /// milliseconds.
+    /// How long a synchronous standby must be disconnected or lagging before it is dropped from the
+    /// configuration, in milliseconds.
     #[serde(default = "default_shrink_after_ms")]
     pub shrink_after_ms: u64,
-    /// A synchronous standby that is further behind than this for `shrink_after_ms` leaves the
-    /// configuration while others confirm, in bytes.
+    /// Maximum lag of a synchronous standby, in bytes. One that exceeds it for `shrink_after_ms` is
+    /// dropped from the configuration if others acknowledge commits.
     #[serde(default = "default_sync_lag_bytes_max")]
     pub sync_lag_bytes_max: u64,
-    /// In asynchronous mode, how many bytes a standby may be behind the last known position of the
-    /// primary to be promoted without it, which loses them. `None`: never without the operator.
+    /// In asynchronous mode, the maximum bytes that a standby may be behind the primary's last
+    /// known LSN and still be promoted, losing that WAL. With `None`, only the operator can allow
+    /// the loss.
     #[serde(default)]
     pub max_lag_bytes: Option<u64>,
-    /// After how long the slot of a member that is away is dropped, in milliseconds.
+    /// Time after which the replication slot of an absent member is dropped, in milliseconds.
     #[serde(default = "default_slot_ttl_ms")]
     pub slot_ttl_ms: u64,
-    /// Most failovers after crashes of PostgreSQL within `crash_window_ms`; then the crashed
-    /// primary itself is waited for, so that a poison query does not walk through the cluster.
+    /// Maximum number of failovers after PostgreSQL crashes within `crash_window_ms`. After that,
+    /// the cluster waits for the crashed primary, so that a poison query cannot crash every member
+    /// in turn.
     pub crash_failovers_max: u32,
     /// Length of the window for `crash_failovers_max`, in milliseconds.
     pub crash_window_ms: u64,
-    /// Whether a primary that no controller answers goes on while every other member promises to
-    /// take no part in a grant.
+    /// Whether a primary that cannot reach a controller keeps running while every other member
+    /// promises not to take part in a grant.
     #[serde(default)]
     pub failsafe: bool,
-    /// Whether the next epoch may begin before the lease of the one before has ended: once no commit
-    /// can be acknowledged in that any more. The old primary may still answer reads until then.
+    /// Whether the next epoch may start before the previous lease expires, once the old primary can
+    /// no longer acknowledge commits. The old primary may still serve reads until its lease
+    /// expires.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub early_takeover: bool,
-    /// Whether members talk to each other only encrypted. Else they do where both can.
+    /// Whether connections between members must be encrypted. Otherwise they are encrypted if both
+    /// sides support it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub encryption_required: bool,
     /// The operator's PostgreSQL parameters.
@@ -297,10 +302,10 @@ pub struct ClusterSpec {
     /// The operator's `pg_ident.conf` lines.
     #[serde(default)]
     pub ident: Vec<String>,
-    /// Roles that have to exist.
+    /// Roles that must exist.
     #[serde(default)]
     pub roles: Vec<RoleSpec>,
-    /// Databases that have to exist.
+    /// Databases that must exist.
     #[serde(default)]
     pub databases: Vec<DatabaseSpec>,
 }
@@ -322,8 +327,8 @@ fn default_slot_ttl_ms() -> u64 {
 }
 
 impl ClusterSpec {
-    /// The features that every node has to know before this is agreed on: an older version would read
-    /// it without them, and apply what follows otherwise.
+    /// Returns the feature level that every node must support before this spec is committed. An
+    /// older version would ignore the new options and apply later commands differently.
     pub fn level(&self) -> Level {
         match self.early_takeover || self.encryption_required {
             true => Level::SECOND,
@@ -331,8 +336,8 @@ impl ClusterSpec {
         }
     }
 
-    /// What holds where the operator asks for nothing: quorum commits by one standby, where there
-    /// are other members. With two members the primary may go on alone while the other is gone.
+    /// Creates the default spec: one synchronous standby in quorum mode if there are other members.
+    /// With two members, the primary may continue alone while the other is down.
     pub fn of(bootstrap_members: Vec<MemberName>) -> Self {
         let (synchronous, write_quorum_min) = match bootstrap_members.len() {
             0 | 1 => (SynchronousMode::Async, 0),
@@ -363,109 +368,106 @@ impl ClusterSpec {
     }
 }
 
-/// How commits wait for standbys.
+/// Synchronous replication mode of a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SynchronousMode {
     /// `ANY W (N)`: any W of the synchronous standbys (PostgreSQL manual, section 27.2.8).
     Quorum,
-    /// `FIRST W (N)`: the first W of the synchronous standbys that are there, in the order of
-    /// their priorities.
+    /// `FIRST W (N)`: the first W connected synchronous standbys, in priority order.
     Priority,
-    /// No waiting: a failover loses what was not yet streamed, and needs the operator's word.
+    /// Commits do not wait. A failover loses unstreamed WAL and needs the operator's consent.
     Async,
 }
 
-/// How far a cluster has come to life.
+/// Lifecycle phase of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
-    /// Members register; no data exists.
+    /// Members are registering; no data exists.
     AwaitingMembers,
-    /// This member makes the data directory.
+    /// This member is creating the data directory.
     Bootstrapping {
-        /// Who runs `initdb`.
+        /// The member that runs `initdb`.
         member: MemberName,
     },
-    /// This member takes over data that exists, which nobody led under this control plane.
+    /// This member is adopting existing data that has never been primary under this control plane.
     Adopting {
-        /// Who has the primary's data.
+        /// The member that has the primary's data.
         member: MemberName,
-        /// Its system identifier.
         system_id: SystemId,
-        /// Its timeline.
+        /// Current timeline of the data.
         epoch: Epoch,
-        /// Where each of its timelines begins.
+        /// Start LSN of each of its timelines.
         lineage: Lineage,
     },
-    /// Data exists: from here on `initdb` never runs again.
+    /// Data exists, and `initdb` never runs again.
     Running,
 }
 
 /// A registered member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// The node that it is bound to.
+    /// The node that the member is bound to.
     pub node: NodeName,
-    /// `host:port` where other members and clients reach its PostgreSQL.
+    /// Advertised PostgreSQL address for other members and clients, as `host:port`.
     pub address: String,
-    /// `host:port` where other agents reach its agent, where that is known.
+    /// Address of its agent for other agents, as `host:port`, if known.
     #[serde(default)]
     pub agent_address: Option<String>,
     /// Breaks ties between equally advanced candidates; greater is better.
     #[serde(default)]
     pub priority: i32,
-    /// What it is not to be used for, or is to be used for.
+    /// Tags that restrict how the member is used.
     #[serde(default)]
     pub tags: Tags,
 }
 
 impl Member {
-    /// Whether it may be made primary. One that applies WAL late would hold a failover up.
+    /// Checks whether the member may be promoted. A delayed standby would hold up a failover.
     pub fn may_lead(&self) -> bool {
         !self.tags.nofailover && self.tags.delay_ms == 0
     }
 
-    /// Whether commits of this primary may wait for it. Who counts in the quorum counts in the
-    /// choice, so it must be able to lead; and the primary must see it, so it follows nobody else.
+    /// Checks whether commits of `primary` may wait for this member. It must be promotable, because
+    /// members of the write quorum are also failover candidates. It must stream directly from the
+    /// primary, which has to see its acknowledgments.
     pub fn may_confirm(&self, primary: &MemberName) -> bool {
         let follows = self.tags.replicatefrom.as_ref().is_none_or(|from| from == primary);
         self.may_lead() && !self.tags.nosync && follows
     }
 }
 
-/// One leadership: the right of one member, in one life of its guard, to be primary in one epoch.
+/// The right of one member, under one guard incarnation, to be primary in one epoch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tenure {
     /// The fencing token.
     pub epoch: Epoch,
-    /// Who holds it.
+    /// The holder.
     pub member: MemberName,
-    /// The one life of the member's guard that may run it.
+    /// The only guard incarnation that may run this epoch.
     pub guard: GuardId,
-    /// How far it has come.
     pub stage: Stage,
-    /// Set when the epoch is over: no renewal of it is acknowledged from then on.
+    /// Set when the epoch is closed. No lease renewal is acknowledged after that.
     #[serde(default)]
     pub closed: Option<Closed>,
-    /// Whether the holder has proved that it stopped: nobody needs to wait for its lease.
+    /// Whether the holder proved that it stopped, so that its lease need not expire first.
     #[serde(default)]
     pub stopped: bool,
-    /// Whether the promises of all `peers` may keep its lease while no controller answers. As the
-    /// specification was at the grant; a later change holds from the next on.
+    /// Whether promises from all `peers` may extend the lease while no controller answers. Copied
+    /// from the spec at the grant; a later change applies from the next grant.
     #[serde(default)]
     pub failsafe: bool,
-    /// All members but the holder that were registered at the grant, without those that were
-    /// removed since.
+    /// All other members that were registered at the grant and have not been removed since.
     #[serde(default)]
     pub peers: BTreeSet<MemberName>,
-    /// Whether it was granted to data that counts in no quorum, by the operator's word that loss is
-    /// accepted: with the grant that data is what there is.
+    /// Whether the epoch was granted to uncounted data because the operator accepted data loss. The
+    /// grant makes that data authoritative.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub waived: bool,
 }
 
-/// How far a leadership has come.
+/// Progress of a tenure from grant to accepting writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Stage {
@@ -475,18 +477,17 @@ pub enum Stage {
     Promoted,
     /// Open for writes.
     Active {
-        /// Start of the postmaster that is active, in microseconds since 1970 by its own clock.
-        /// Another postmaster, even of the same member, is not active.
+        /// Start time of the active postmaster, in microseconds since 1970 by its own clock. Any
+        /// other postmaster, even of the same member, is not active.
         postmaster_start_us: i64,
     },
 }
 
-/// The end of an epoch.
+/// Reason and time of an epoch's closure.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Closed {
-    /// Why.
     pub reason: CloseReason,
-    /// When, by the proposer's wall clock.
+    /// Time of the closure, by the proposer's wall clock.
     pub at: WallMillis,
 }
 
@@ -494,131 +495,111 @@ pub struct Closed {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CloseReason {
-    /// The first epoch of a fresh or adopted data directory is never led.
+    /// The first epoch of a new or adopted data directory, which never has a primary.
     Initial,
-    /// PostgreSQL ended, and its agent proved it.
+    /// PostgreSQL crashed, and its agent proved the stop.
     Crashed,
-    /// The holder's agent gave the epoch up: it could not promote, or PostgreSQL hung.
+    /// The holder's agent abandoned the epoch because the promotion failed or PostgreSQL hung.
     GivenUp,
-    /// No renewal came for the suspicion time.
+    /// No lease renewal arrived within the suspicion timeout.
     LeaseLost,
-    /// A switchover stopped the holder in order.
+    /// A switchover stopped the holder cleanly.
     Switchover,
-    /// The operator asked for a failover.
+    /// The operator requested a failover.
     Failover,
-    /// The control plane was recovered by hand from a state that may not be the newest.
+    /// The control plane was manually recovered from a possibly stale state.
     Recovered,
     /// Commits waited because the standbys could not connect to the primary. Needs `Level::THIRD`.
     Unreachable,
 }
 
-/// An operation of the operator, under way.
+/// A running or scheduled operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operation {
-    /// Number, unique in the cluster.
+    /// ID, unique within the cluster.
     pub id: u64,
-    /// What.
     pub kind: OperationKind,
-    /// The epoch that it started in; it is done once a later one is active.
+    /// Epoch in which it started. It is done once a later epoch is active.
     pub epoch: Epoch,
-    /// Who asked.
+    /// User who requested it.
     pub by: String,
-    /// When, by the proposer's wall clock.
+    /// Time of the request, by the proposer's wall clock.
     pub at: WallMillis,
-    /// How long it may take, in milliseconds; 0 for what its kind may.
+    /// Deadline in milliseconds; 0 for the default of its kind.
     #[serde(default)]
     pub deadline_ms: u64,
 }
 
-/// A pause: nothing happens by itself.
+/// A pause of automatic failover.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Paused {
-    /// Who asked.
+    /// User who requested the pause.
     pub by: String,
-    /// Since when, by the proposer's wall clock.
+    /// Start time, by the proposer's wall clock.
     pub at: WallMillis,
-    /// When it ends by itself, by the leader's wall clock; `None` for not.
+    /// Time at which the pause expires, by the leader's wall clock; `None` for never.
     #[serde(default)]
     pub until: Option<WallMillis>,
 }
 
-/// What an operation is to do.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OperationKind {
-    /// Hand the primary's role over in order.
-    Switchover {
-        /// To whom.
-        target: MemberName,
-    },
-    /// Replace a primary that is gone.
+    /// Stop the primary cleanly and promote a standby.
+    Switchover { target: MemberName },
+    /// Replace a failed primary.
     Failover {
-        /// To whom; `None` for the best.
+        /// New primary; `None` picks the best candidate.
         target: Option<MemberName>,
-        /// Whether the operator accepts that acknowledged commits are lost.
+        /// Whether the operator accepts the loss of acknowledged commits.
         accept_data_loss: bool,
     },
-    /// Restart the primary where it is: it stops in order, and is granted the next epoch.
-    RestartPrimary {
-        /// Which member.
-        member: MemberName,
-    },
-    /// Restart members one after the other, the primary last, by a switchover.
+    /// Restart the primary in place: it stops cleanly and is granted the next epoch.
+    RestartPrimary { member: MemberName },
+    /// Restart members one at a time, the primary last and by switchover.
     RollingRestart {
-        /// The life of each one's guard that is to end by it.
+        /// Guard incarnation that the restart terminates, for each member.
         guards: BTreeMap<MemberName, GuardId>,
-        /// The standby whose turn it is.
+        /// The member that is currently restarting.
         at: Option<MemberName>,
-        /// Who is to be primary after the primary's turn, once that has come.
+        /// The next primary, set once it is the primary's turn.
         target: Option<MemberName>,
     },
-    /// Restart a standby. A job.
+    /// Job that restarts a standby.
     Restart {
-        /// Which.
         member: MemberName,
-        /// The life of its guard that is to end by it.
+        /// Guard incarnation that the restart terminates.
         guard: GuardId,
     },
-    /// Make a member's PostgreSQL read its configuration again. A job.
-    Reload {
-        /// Which.
-        member: MemberName,
-    },
-    /// Keep a standby's data aside, and copy it anew. A job.
+    /// Job that reloads a member's PostgreSQL configuration.
+    Reload { member: MemberName },
+    /// Job that sets a standby's data aside and clones it again.
     Reinitialise {
-        /// Which.
         member: MemberName,
-        /// Whether its data may be given up: from then on it confirms no commit, whatever
-        /// becomes of the operation, until the copy is proven.
+        /// Whether its data may be discarded. From then on it acknowledges no commit until the
+        /// clone has caught up, whatever the operation's outcome.
         begun: bool,
     },
-    /// Go on from data that was restored from a backup at this member, which is primary with it. Since
-    /// [`Level::SECOND`]. See [`crate::restore`].
-    Restore {
-        /// Whose.
-        member: MemberName,
-    },
-    /// Begin something later.
+    /// Make this member primary with data restored from a backup. Requires [`Level::SECOND`]. See
+    /// [`super::restore`].
+    Restore { member: MemberName },
+    /// Start an operation at a later time.
     Later {
-        /// When, by the leader's wall clock.
+        /// Start time, by the leader's wall clock.
         at: WallMillis,
-        /// What.
         what: Later,
     },
 }
 
-/// An operation that has ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FinishedOperation {
-    /// What it was.
     pub operation: Operation,
-    /// How it ended.
     pub outcome: Outcome,
-    /// When, by the proposer's wall clock.
+    /// Finish time, by the proposer's wall clock.
     pub at: WallMillis,
 }
 
-/// How an operation ended.
+/// Result of an operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
@@ -627,16 +608,16 @@ pub enum Outcome {
         /// The new primary.
         primary: MemberName,
     },
-    /// It was carried out, and no primary changed by it.
+    /// The operation completed without changing the primary.
     Completed,
-    /// It was called off.
     Cancelled {
-        /// By whom.
+        /// User who canceled it.
         by: String,
     },
-    /// It was given up before anything was changed, or ended with another primary than asked.
+    /// The operation was aborted before changing anything, or a different member than requested
+    /// became primary.
     Failed {
-        /// Why, for a person.
+        /// Human-readable reason.
         why: String,
     },
 }

@@ -1,7 +1,7 @@
-//! Synchronous configurations, and what a takeover has to prove about them.
+//! Synchronous configurations, and the read quorum that a failover must prove for them.
 //!
-//! A commit is acknowledged once W members of N have flushed it. Any |N| - W + 1 members of N
-//! therefore hold among them every commit that was acknowledged: the read quorum.
+//! A commit is acknowledged once W of the N members have flushed it. Any |N| - W + 1 members of N
+//! therefore have every acknowledged commit between them. That is the read quorum.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -15,45 +15,44 @@ use crate::observation::Sealed;
 /// `synchronous_standby_names = 'ANY W (N)'` of one primary (PostgreSQL manual, section 20.6.2).
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SyncConfig {
-    /// The epoch that made it.
+    /// The epoch that created it.
     pub epoch: Epoch,
-    /// Number within the cluster: no two configurations share one, so that a late report about one
-    /// is never taken for one about another with the same members.
+    /// Sequence number, unique within the cluster, so that a late report about one configuration is
+    /// never mistaken for a report about another with the same members.
     pub seq: u64,
     /// W: how many standbys must have flushed a commit. 0: none, asynchronous.
     pub w: u32,
     /// N: the standbys that count, never the primary itself.
     pub members: BTreeSet<MemberName>,
-    /// The members in the order in which they are preferred, for `FIRST W (N)`; empty for
-    /// `ANY W (N)`. Which of them are there changes, so any W of N can have confirmed a commit, in
-    /// either case.
+    /// Members in priority order for `FIRST W (N)`; empty for `ANY W (N)`. The connected set
+    /// changes over time, so in both modes any W of N may have acknowledged a commit.
     #[serde(default)]
     pub order: Vec<MemberName>,
-    /// Whether standbys stream under private names, which nobody can guess, rather than under their
-    /// own: PostgreSQL counts confirmations by a name that every client chooses. Set once all nodes
-    /// know such names.
+    /// Whether standbys stream under unguessable private names instead of their member names.
+    /// PostgreSQL counts acknowledgments by a name that any client can choose. Set once all nodes
+    /// support private names.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub private: bool,
 }
 
 impl SyncConfig {
-    /// The asynchronous configuration of an epoch.
+    /// Creates an asynchronous configuration.
     pub fn asynchronous(epoch: Epoch, seq: u64) -> Self {
         let (members, order) = (BTreeSet::new(), Vec::new());
         Self { epoch, seq, w: 0, members, order, private: false }
     }
 
-    /// Whether whoever covers `newer`, a configuration of a later epoch, covers this one as well.
-    /// A holder or a record of the later epoch always does; so does the read quorum of `newer`
-    /// where enough of it must lie in this configuration's members.
+    /// Checks whether covering `newer`, a configuration of a later epoch, also covers this one. A
+    /// holder or a WAL record of the later epoch always does. So does the read quorum of `newer`,
+    /// if enough of it must lie within this configuration's members.
     pub fn implied_by(&self, newer: &SyncConfig) -> bool {
         if newer.epoch <= self.epoch || mutant::without(Mutant::OlderIsImplied) {
             return newer.epoch > self.epoch;
         }
         match (self.read_quorum(), newer.read_quorum()) {
-            // Only a holder or a record covers the newer one.
+            // Only a holder or a WAL record covers the newer one.
             (None, None) => true,
-            // It does cover this one too, but where the newer one is waived, this one is not.
+            // That would cover this one too, but waiving the newer one does not waive this one.
             (Some(_), None) => false,
             (None, Some(_)) => false,
             (Some(need), Some(have)) => {
@@ -63,7 +62,7 @@ impl SyncConfig {
         }
     }
 
-    /// Why it makes no sense, if so.
+    /// Returns why the configuration is invalid, if it is.
     pub fn problem(&self) -> Option<String> {
         let n = self.members.len();
         if self.w as usize > n {
@@ -81,7 +80,7 @@ impl SyncConfig {
         None
     }
 
-    /// The value for `synchronous_standby_names`, with members under their own names. Empty means
+    /// Returns the value for `synchronous_standby_names`, using plain member names. Empty means
     /// asynchronous.
     pub fn setting(&self) -> String {
         if self.w == 0 {
@@ -91,7 +90,7 @@ impl SyncConfig {
         format!("{} {} ({})", self.method(), self.w, names.join(", "))
     }
 
-    /// The members as they are written down.
+    /// Returns the members in the order of the setting.
     pub fn in_order(&self) -> impl Iterator<Item = &MemberName> {
         let (order, members) = match self.order.is_empty() {
             false => (Some(self.order.iter()), None),
@@ -104,24 +103,25 @@ impl SyncConfig {
         if self.order.is_empty() { "ANY" } else { "FIRST" }
     }
 
-    /// Whether a primary waits for the same standbys by this one as by `other`.
+    /// Checks whether both configurations make a primary wait for the same standbys.
     pub fn same_as(&self, other: &SyncConfig) -> bool {
         let waits = |c: &SyncConfig| (c.w, c.members.clone(), c.order.clone());
         waits(self) == waits(other) && self.private == other.private
     }
 
-    /// How many sealed members of N make the read quorum; `None` where no number of them does.
+    /// Returns how many sealed members of N form the read quorum; `None` for an asynchronous
+    /// configuration.
     fn read_quorum(&self) -> Option<usize> {
         let n = self.members.len();
         if self.w == 0 { None } else { Some(n - self.w as usize + 1) }
     }
 
-    /// Whether the sealed members hold among them every commit that was acknowledged under this
+    /// Checks whether the sealed members together have every commit acknowledged under this
     /// configuration.
     fn covered_by(&self, sealed: &[&Sealed]) -> bool {
-        // The stopped, intact holder of this or a later granted epoch has all of it; and so has
-        // whoever has a record of a later epoch, since that epoch's first record came after its
-        // own read quorum.
+        // The stopped, intact holder of this or a later epoch has every commit. So does any member
+        // with a WAL record of a later epoch, because that epoch's first record came after its own
+        // read quorum.
         let any_epoch = mutant::without(Mutant::AnyHolderCovers);
         if sealed.iter().any(|s| (s.held >= self.epoch || any_epoch) && s.held.0 > 0) {
             return true;
@@ -133,9 +133,9 @@ impl SyncConfig {
         self.silenced_by(sealed)
     }
 
-    /// Whether so many of its standbys are sealed that the others cannot confirm a commit: whoever
-    /// runs with this configuration acknowledges none any more. Only standbys say that. A holder or
-    /// a record shows what was acknowledged, and not who still does it.
+    /// Checks whether so many standbys are sealed that a primary with this configuration can no
+    /// longer acknowledge commits. Only standbys prove that: a holder or a WAL record shows what
+    /// was acknowledged, not that acknowledgments have stopped.
     fn silenced_by(&self, sealed: &[&Sealed]) -> bool {
         let have = sealed.iter().filter(|s| self.members.contains(&s.member)).count();
         self.read_quorum().is_some_and(|need| have >= need)
@@ -155,21 +155,22 @@ impl fmt::Display for SyncConfig {
 /// A configuration that the sealed members do not cover.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Uncovered {
-    /// Which.
     pub config: SyncConfig,
-    /// How many of its members are sealed.
+    /// Number of its members that are sealed.
     pub have: usize,
-    /// How many are needed; `None` where only the holder of its epoch will do.
+    /// Number required; `None` if only the holder of its epoch can cover it.
     pub need: Option<usize>,
-    /// Its members that are not sealed.
+    /// Members of the configuration that are not sealed.
     pub missing: Vec<MemberName>,
 }
 
-/// The configurations that a takeover must cover: those in force, and where one epoch has more
-/// than one, the loosest mixture of them as well. A walsender takes W from its own configuration
-/// and the others' priorities from shared memory, so PostgreSQL mixes old and new for a moment.
-/// Configurations of different epochs are never mixed: a member is promoted only after its
-/// postmaster runs with the new names and no walsender of before is left.
+/// Returns the configurations that a failover must cover: those in effect, plus the loosest mixture
+/// of them for each epoch that has several.
+///
+/// A walsender takes W from its own configuration and the other walsenders' priorities from shared
+/// memory, so PostgreSQL briefly mixes old and new. Configurations of different epochs are never
+/// mixed: a member is promoted only after its postmaster runs with the new names and all earlier
+/// walsenders have exited.
 pub fn to_cover(in_force: &[SyncConfig]) -> Vec<SyncConfig> {
     let mut all: Vec<SyncConfig> = in_force.to_vec();
     let epochs: BTreeSet<Epoch> = in_force.iter().map(|c| c.epoch).collect();
@@ -186,13 +187,14 @@ pub fn to_cover(in_force: &[SyncConfig]) -> Vec<SyncConfig> {
     all
 }
 
-/// Which configurations the sealed members do not cover; empty where the read quorum stands.
+/// Returns the configurations that the sealed members do not cover; empty if the read quorum is
+/// met.
 pub fn uncovered(in_force: &[SyncConfig], sealed: &[&Sealed]) -> Vec<Uncovered> {
     lacking(in_force, sealed, SyncConfig::covered_by)
 }
 
-/// By which configurations a primary may still acknowledge commits, whoever of these members is
-/// sealed; empty where none does.
+/// Returns the configurations under which a primary could still acknowledge commits despite these
+/// seals.
 pub fn unsilenced(in_force: &[SyncConfig], sealed: &[&Sealed]) -> Vec<Uncovered> {
     let newest = in_force.len().saturating_sub(1);
     let in_force = match mutant::without(Mutant::NewestIsSilenced) {

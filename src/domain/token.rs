@@ -1,40 +1,39 @@
-//! Requests that can be made again: after a lost answer nobody knows whether one was carried out.
+//! Idempotency tokens, which make it safe to retry a request after a lost response.
 //!
-//! A caller names its request. What was done by it is part of the agreed state, so that whoever makes
-//! it again is answered as the first time, on whatever controller, and nothing happens twice.
+//! The caller chooses an ID for its request. The result is part of the replicated state, so a retry
+//! on any controller gets the original reply and nothing is executed twice.
 
 use serde::{Deserialize, Serialize};
 
 use crate::command::{Rejection, Reply};
 use crate::state::ClusterState;
 
-/// Most requests that a cluster remembers; the oldest is forgotten first.
+/// Maximum number of completed requests stored per cluster. The oldest is evicted first.
 pub const REQUESTS_MAX: usize = 50;
 
-/// By what a request is known.
+/// The idempotency key of a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
-    /// Its name, of the caller's choice.
+    /// Request ID, chosen by the caller.
     pub id: String,
-    /// A number made of all that it asks for.
+    /// Hash of the request's content.
     pub content: u64,
 }
 
-/// A request that was carried out.
+/// A request that was executed, with its result.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answered {
-    /// Which.
     pub token: Token,
-    /// The operation that it started, where it did.
+    /// ID of the operation that the request started, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operation: Option<u64>,
 }
 
 impl ClusterState {
-    /// What became of the request, where it was carried out before.
+    /// Returns the stored result if the request was already executed.
     ///
     /// # Errors
-    /// Another request had its name.
+    /// Fails if a different request used the same ID.
     pub fn answered(&self, token: Option<&Token>) -> Result<Option<&Answered>, Rejection> {
         let Some(token) = token else { return Ok(None) };
         match self.requests.iter().find(|a| a.token.id == token.id) {
@@ -45,7 +44,7 @@ impl ClusterState {
         }
     }
 
-    /// Carries a request out, where that was not done before.
+    /// Executes a request unless it was already executed.
     pub(super) fn once(
         &mut self,
         token: &Token,
@@ -89,7 +88,8 @@ mod tests {
         assert_eq!(first, Reply::Applied { operation: Some(1) });
         assert_eq!(bench.run(switchover("one", 7)), first);
         assert_eq!(bench.state().next_operation, 2);
-        // Also once it has ended, and where it would be refused by now.
+        // The reply is the same after the operation has finished, even if the request would now be
+        // rejected.
         let outcome = crate::state::Outcome::Completed;
         bench.ok(Change::FinishOperation { operation: 1, outcome });
         assert_eq!(bench.run(switchover("one", 7)), first);

@@ -1,9 +1,8 @@
-//! What this node knows, as one value: one task writes it, and everybody reads it.
+//! [`View`]: a snapshot of this node's state, written by one task and read by many.
 //!
-//! Owns [`View`]. Whoever shows something is a function of it: the status of the API, health checks,
-//! metrics, and the way to a primary. It is a copy, so that who reads it holds up nobody. Who may be
-//! primary is not decided by it: only a read barrier proves a leadership, and only a lease permits
-//! writes.
+//! The API status, health checks, metrics and routing to the primary are all derived from it. It is
+//! a copy, so readers never block other tasks. It never decides which member may be primary: only a
+//! read barrier proves leadership, and only a lease permits writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,152 +23,154 @@ use crate::own::Own;
 use crate::plan::Finding;
 use crate::state::ClusterState;
 
-/// What this node knows at one moment.
+/// A snapshot of this node's state.
 #[derive(Debug, Clone, Default)]
 pub struct View {
-    /// The moment, by this node's CLOCK_BOOTTIME: what is older than a reader bears is not to be used.
+    /// Time of the snapshot, by this node's `CLOCK_BOOTTIME`. Readers must reject a snapshot that
+    /// is too old for their purpose.
     pub now: BootTime,
-    /// The same by the wall clock, for people.
+    /// Wall-clock time of the snapshot, for display.
     pub wall: WallMillis,
     /// Name of the control plane.
     pub control_plane: String,
     /// Name of this node.
     pub node: String,
-    /// Its number in the Raft group; 0 without a controller.
+    /// This node's Raft ID, or 0 if it runs no controller.
     pub node_id: NodeId,
-    /// Of which generation of the control plane its controller is; 0 while that takes no part.
+    /// Control plane generation of this node's controller, or 0 while the controller is not
+    /// participating.
     pub generation: u64,
-    /// What is agreed on, as far as it is applied here. Without a controller it is what the node's
-    /// agent was told: the clusters of its members.
+    /// The replicated state as applied on this node. On a node without a controller, it holds only
+    /// the clusters of the local members, as received by the agent.
     pub state: Arc<ControlState>,
-    /// The log index of that.
+    /// Raft log index of `state`.
     pub index: u64,
-    /// Who leads the control plane.
     pub leadership: Leadership,
     /// The voters of the Raft group.
     pub controllers: Vec<Controller>,
-    /// Its members without a vote.
+    /// The non-voting members of the Raft group.
     pub learners: Vec<Controller>,
-    /// Its members that answer this node, itself included. Of the leader.
+    /// Members of the Raft group that respond to this node, including itself. Set on the leader.
     pub reachable: BTreeSet<NodeId>,
-    /// How long the last append to its own Raft log took until it was on disk.
+    /// Duration of the last append to the local Raft log, including the flush to disk.
     pub append_latency: Duration,
-    /// How long its last proposal took until it was agreed on; zero before the first.
+    /// Time that this node's last proposal took to commit. Zero before the first proposal.
     pub commit_latency: Duration,
-    /// The group as this node leads it; `None` where it does not.
+    /// State of the Raft group. `None` unless this node is the leader.
     pub group: Option<Group>,
-    /// What the leader has seen of each cluster. Empty on other nodes.
+    /// The leader's observations of each cluster. Empty on other nodes.
     pub clusters: Arc<BTreeMap<ClusterName, ClusterView>>,
-    /// What the agent of this node knows, where it has one.
+    /// State of this node's agent, if it runs one.
     pub agent: Option<AgentView>,
 }
 
-/// Who leads the control plane.
+/// Leadership of the control plane, as known to this node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Leadership {
     /// Whether this node is the leader.
     pub is_leader: bool,
-    /// Whether it may act: it has committed an entry of its own term.
+    /// Whether the leader may act, because it has committed an entry of its own term.
     pub established: bool,
-    /// The leader, where one is known; perhaps this node.
+    /// The leader, if known. It may be this node.
     pub leader: Option<Controller>,
     /// The current Raft term.
     pub term: u64,
-    /// Since when this node leads, or does not.
+    /// Time when this node last gained or lost leadership.
     pub since: BootTime,
 }
 
 /// A member of the Raft group.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Controller {
-    /// Its number in the group.
+    /// Raft node ID.
     pub id: NodeId,
-    /// Its node's name.
+    /// Node name.
     pub name: String,
-    /// `host:port` of its API.
+    /// API address, as `host:port`.
     pub address: String,
-    /// Whether it leads.
     pub is_leader: bool,
-    /// How long ago it answered the leader; known on the leader.
+    /// Time since the controller last responded to the leader. Set only on the leader.
     pub last_contact: Option<Duration>,
-    /// How many log entries it lacks; known on the leader.
+    /// Number of Raft log entries that the controller is behind. Set only on the leader.
     pub lag_entries: Option<u64>,
-    /// For how long it has answered without accepting the entries it lacks; known on the leader.
+    /// Time for which the controller has responded without accepting its missing entries. Set only
+    /// on the leader.
     pub stalled: Option<Duration>,
 }
 
-/// What the leader has seen of one cluster.
+/// The leader's observations of one cluster.
 #[derive(Debug, Clone, Default)]
 pub struct ClusterView {
-    /// The newest reports of the members.
+    /// The latest report of each member.
     pub observations: Observations,
-    /// What the last pass of the planner found.
+    /// Findings of the last planner pass.
     pub findings: Vec<Finding>,
-    /// Time since this leader acknowledged a renewal of the lease; `None` where it never did.
+    /// Time since this leader last acknowledged a lease renewal, or `None` if it never has.
     pub lease_age: Option<Duration>,
-    /// What PostgreSQL of the cluster knows of its settings, once a member has told it.
+    /// Catalog of the cluster's PostgreSQL settings, once a member has reported it.
     pub catalogue: Option<Arc<Catalogue>>,
 }
 
-/// What the agent of this node knows.
+/// State of this node's agent.
 #[derive(Debug, Clone)]
 pub struct AgentView {
-    /// What the leader told it last: also how far the other members are.
+    /// The last state received from the leader, including the LSNs of the other members.
     pub told: Arc<Snapshot>,
-    /// When that was; `None` before the first time.
+    /// Time when `told` was received, or `None` if nothing has been received yet.
     pub heard: Option<BootTime>,
-    /// Whether a member of this node leads its cluster, or may be about to.
+    /// Whether a local member is primary or may be about to become one.
     pub leads: bool,
-    /// Its members, as soon as their records were read.
+    /// The local members, available once their records have been read.
     pub members: Arc<Vec<Own>>,
 }
 
-/// Agreed state with its index, as a leader tells it to an agent.
+/// The replicated state and its Raft log index, as the leader sends it to an agent.
 #[derive(Debug, Default)]
 pub struct Snapshot {
-    /// Of which generation of the control plane it is.
+    /// Control plane generation that the state belongs to.
     pub generation: Generation,
-    /// The log index up to which it is applied; 0 where nothing is known.
+    /// Last applied Raft log index, or 0 if no state is known.
     pub index: u64,
-    /// The clusters that this node has members of, their histories left out.
+    /// The clusters that have a member on this node, without their histories.
     pub clusters: BTreeMap<ClusterName, Arc<ClusterState>>,
-    /// Those asked for that were removed.
+    /// Requested clusters that have been removed.
     pub removed: BTreeSet<ClusterName>,
-    /// What the leader knew of the members of each.
+    /// The leader's view of each cluster's members.
     pub presence: BTreeMap<ClusterName, BTreeMap<MemberName, Presence>>,
-    /// The features that all nodes know: nothing newer is told to a controller.
+    /// Feature level that all nodes support. The agent sends nothing newer to a controller.
     pub level: Level,
-    /// System identifiers of removed clusters that had the name of one asked for.
+    /// System identifiers of removed clusters that had the same name as a requested cluster.
     pub former: BTreeMap<ClusterName, BTreeSet<SystemId>>,
-    /// Who may do what.
+    /// API access control settings.
     pub access: Arc<Access>,
 }
 
-/// The Raft leader's view of a member. It never makes a member count or lead.
+/// The Raft leader's view of a member. It is never used to count a member in a quorum or to promote
+/// it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Presence {
-    /// How far it has replayed or flushed, as last reported.
+    /// Last reported replay or flush LSN.
     pub position: Option<Lsn>,
-    /// How far a standby that streams has flushed, as last reported.
+    /// Last reported flush LSN of a streaming standby.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub received: Option<Lsn>,
-    /// Whether it has reported since the leader's election.
+    /// Whether the member has reported since the leader was elected.
     pub heard: bool,
-    /// For how long it has not, in milliseconds; since the election where it never did.
+    /// Milliseconds since the member's last report, or since the election if it has not reported.
     pub silent_ms: u64,
-    /// Libraries of `shared_preload_libraries` that its PostgreSQL runs with, as last reported.
+    /// The `shared_preload_libraries` of the running server, as last reported.
     #[serde(default)]
     pub preloaded: Vec<String>,
-    /// What it knows of the archive, as last reported.
+    /// Last reported WAL archive status.
     #[serde(default)]
     pub archived: Option<Archived>,
-    /// Whether it could be the next primary, as last reported, and lets new sessions in.
+    /// Whether the member, as last reported, could be the next primary and accepts new sessions.
     #[serde(default)]
     pub welcomes: bool,
-    /// The highest position that it is known to have flushed.
+    /// The highest LSN that the member is known to have flushed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub flushed: Option<crate::place::Reached>,
-    /// Whether another server acknowledges WAL in its name.
+    /// Whether another server acknowledges WAL under this member's name.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub impersonated: bool,
 }

@@ -1,8 +1,9 @@
-//! The address that moves with the primary.
+//! Virtual IP that follows the primary.
 //!
-//! This machine has it while its member is an open primary, and only for as long as the lease allows:
-//! with every renewal the kernel is told until when. So it is gone before another primary can be there,
-//! also where nobody of us is left. A thread of its own talks to the kernel: a renewal never waits.
+//! This host holds the address while its member is a writable primary, and only as long as the
+//! lease allows: every renewal gives the kernel a new lifetime for it. It therefore expires before
+//! another primary can exist, even if no Quorate process is left. A dedicated thread talks to the
+//! kernel, so a renewal never blocks.
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
@@ -16,29 +17,29 @@ use tracing::{info, warn};
 use crate::PgDatabase;
 use crate::link::Link;
 
-/// The kernel takes an address away so much too late at the most.
+/// Maximum delay with which the kernel removes an expired address.
 const LATE: Duration = Duration::from_millis(400);
-/// So often it is announced after it has come.
+/// Number of ARP announcements sent after the address is added.
 const ANNOUNCEMENTS: u32 = 5;
 
-/// What is known of it. Clones share it.
+/// Handle to the virtual IP thread. Clones share the state.
 #[derive(Clone, Default)]
 pub(super) struct Address(Arc<(Mutex<Wanted>, Condvar)>);
 
 #[derive(Default)]
 struct Wanted {
-    /// Whether the member is an open primary.
+    /// Whether the member is a primary that accepts writes.
     open: bool,
-    /// When its process tree is killed without another renewal.
+    /// Time at which the process tree is killed unless the lease is renewed.
     until: BootTime,
-    /// Whether there is news for the thread.
+    /// Whether the state has changed since the thread last read it.
     news: bool,
-    /// Why it is not held.
+    /// Error that keeps this host from holding the address.
     problem: Option<String>,
 }
 
 impl Address {
-    /// Looks after `link` for as long as this process lives.
+    /// Spawns the thread that manages `link` for the lifetime of this process.
     pub(super) fn keep(link: VirtualAddress) -> Self {
         let address = Self::default();
         let shared = address.0.clone();
@@ -57,12 +58,12 @@ impl Address {
         news.notify_one();
     }
 
-    /// The member may live until then.
+    /// Extends the address lifetime to the new lease deadline.
     pub(super) fn extend(&self, until: BootTime) {
         self.change(|wanted| wanted.until = wanted.until.max(until));
     }
 
-    /// Whether the member is an open primary.
+    /// Records whether the member is a primary that accepts writes.
     pub(super) fn open(&self, open: bool) {
         self.change(|wanted| wanted.open = open);
     }
@@ -72,7 +73,7 @@ impl Address {
     }
 }
 
-/// For how many seconds it may be held.
+/// Returns the address lifetime in seconds, allowing for the kernel's delay.
 fn seconds(until: BootTime, now: BootTime) -> u32 {
     let left = until.until_from(now).saturating_sub(LATE);
     u32::try_from(left.as_secs()).unwrap_or(u32::MAX)
@@ -103,7 +104,7 @@ fn run(link: &VirtualAddress, (wanted, news): &(Mutex<Wanted>, Condvar)) {
                 }
                 Ok(())
             }),
-            // The kernel takes it away by itself.
+            // The kernel removes the address when its lifetime expires.
             true => Ok(()),
             false if held => {
                 held = false;
@@ -122,14 +123,14 @@ fn run(link: &VirtualAddress, (wanted, news): &(Mutex<Wanted>, Condvar)) {
 }
 
 impl PgDatabase {
-    /// Whether this member is an open primary: then clients are to find it by the address.
+    /// Adds or removes the virtual IP, depending on whether this member accepts writes.
     pub(super) fn show_address(&self, open: bool) {
         if let Some(address) = &self.address {
             address.open(open);
         }
     }
 
-    /// Tells where this machine should have the address, and has it not.
+    /// Returns an alarm if this host should hold the virtual IP but does not.
     pub(super) fn address_alarm(&self) -> Option<Alarm> {
         let link = self.settings.virtual_address.as_ref()?;
         let problem = self.address.as_ref()?.problem()?;

@@ -1,4 +1,4 @@
-//! Data that somebody else's server made: what it is, and how it becomes ours.
+//! Adoption of a data directory that Quorate did not create: inspection and conversion.
 
 use quorate_agent::driver::Error;
 use quorate_domain::adoption::{Adoptable, IMPORTED_MAX, Was};
@@ -15,7 +15,7 @@ use crate::error::{self, Result};
 use crate::survey::Mark;
 use crate::{PgDatabase, blocking};
 
-/// Oldest version that can be managed.
+/// Oldest supported major version.
 const MAJOR_MIN: u32 = 13;
 
 impl PgDatabase {
@@ -34,7 +34,8 @@ impl PgDatabase {
             let _mark = mark;
             let mut problems = problems(&places, &user);
             let steps = steps(&places, &us, &user, &mut problems);
-            // What it includes, and where its rules are, is the word of who may write it.
+            // Read as the PostgreSQL user, who controls the include directives and the paths of the
+            // rule files.
             let found = files::as_user(&user, &places.pgdata, || {
                 adopt::read(&places.pgdata, &adopt::places(&places.pgdata, &Machine::default()))
             });
@@ -120,7 +121,7 @@ impl PgDatabase {
             ident: found.ident,
             standby: control.state.is_standby(),
             seen,
-            // The member's record is not this module's.
+            // The caller fills these in from the member record.
             known: Epoch(0),
             life: 0,
             stored,
@@ -156,8 +157,9 @@ impl PgDatabase {
         Ok(())
     }
 
-    /// See [`quorate_agent::driver::Database::keep_configuration`]. What this member was configured with
-    /// alone would stay in force below the cluster's settings: a library that is gone, for instance.
+    /// See [`crate::agent::driver::Database::keep_configuration`]. Otherwise this member's own
+    /// settings, such as a library that no longer exists, would stay in effect wherever the cluster
+    /// does not override them.
     pub(super) async fn keep_configuration(&self) -> Result<()> {
         self.keep_files().await?;
         self.clear_files().await
@@ -179,7 +181,7 @@ impl PgDatabase {
 
     /// See [`quorate_agent::driver::Database::turn_off_starters`].
     pub(super) async fn turn_off_starters(&self) -> Result<Option<String>> {
-        // Another server may have been started meanwhile, and is not to be taken by surprise.
+        // Another server may have been started in the meantime. Do not disrupt it.
         if let Some(pid) = self.stranger().await? {
             return Err(Error::Failed(format!("PostgreSQL runs (process {pid}): stop it")));
         }
@@ -208,7 +210,8 @@ fn failed(error: adopt::Error) -> Error {
     Error::Failed(error.to_string())
 }
 
-/// What the adoption turns off of the distribution; what it cannot is a problem.
+/// Lists the steps that disable the distribution's autostart. Anything that cannot be disabled is
+/// added to `problems`.
 fn steps(layout: &Layout, us: &OsUser, user: &OsUser, problems: &mut Vec<String>) -> Vec<String> {
     let machine = Machine::default();
     let starters = match machine.starters(&layout.pgdata, user) {
@@ -228,7 +231,7 @@ fn steps(layout: &Layout, us: &OsUser, user: &OsUser, problems: &mut Vec<String>
     steps
 }
 
-/// What stands in the way on this machine, and what to do.
+/// Lists the obstacles to adoption on this host, each with a hint.
 fn problems(layout: &Layout, user: &OsUser) -> Vec<String> {
     let mut problems = Vec::new();
     let pgdata = &layout.pgdata;

@@ -1,10 +1,11 @@
-//! What a new primary owes to the operator's archive, and how far the archive is.
+//! WAL archive state across failovers, for the operator's `archive_command`.
 //!
-//! Owns the member's *book* about it, and what a person is told. The open primary hands over what is
-//! owed, once in its epoch (see [`crate::desk`]). Every primary tells all members how far the archive is,
-//! and one that has ended what became of the rest: an `archive_command` that refuses files which are
-//! there already is not to be given them a second time. What it never had stays a *hole*: whoever still
-//! has that WAL keeps it, until it is handed over or nobody needs it any more.
+//! Each member keeps an archive record on disk and raises alarms from it. Once per epoch, the
+//! writable primary queues the files that earlier primaries did not archive (see [`super::desk`]).
+//! Every primary reports its archive progress to all members, and a stopped primary reports its
+//! final progress, because an `archive_command` that rejects existing files must not get them
+//! twice. WAL that the primary never had remains a *hole*: any member that still has that WAL
+//! retains it until it is archived or no longer needed.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -27,9 +28,9 @@ use crate::doubts::{Doubts, Stats};
 use crate::error::{self, Result};
 use crate::{PgDatabase, blocking, lock};
 
-/// How often it is looked after.
+/// Interval between archive checks.
 const EVERY: Duration = Duration::from_secs(1);
-/// How long the last word of the primary before is waited for: its node may be gone.
+/// Maximum wait for the previous primary's final archive report. Its node may be down.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// `archive_mode` (PostgreSQL manual, section 20.5.3).
@@ -43,57 +44,58 @@ pub(super) enum Mode {
     Always,
 }
 
-/// From where on WAL has to be kept for the archive.
+/// Oldest WAL that must be retained for the archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wanted {
-    /// Nobody has said so yet: what is kept may be the only copy.
+    /// Not reported yet. The retained WAL may be the only copy.
     Unknown,
     Nothing,
     From(Lsn),
 }
 
-/// What the member remembers of the archive, on disk.
+/// The member's persistent archive state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Book {
-    /// Whose data it is about.
+    /// System identifier of the data that this record describes.
     #[serde(default)]
     pub(super) system_id: Option<SystemId>,
-    /// How far the archive is, by the newest primary that has said so.
+    /// Archive progress, from the newest primary that has reported it.
     pub(super) known: Option<Archived>,
-    /// The last epoch of this member in which the archive got the histories from before.
+    /// Last epoch in which this member queued the earlier timeline history files.
     pub(super) histories_of: Epoch,
-    /// The same for segments.
+    /// Last epoch in which this member queued the earlier WAL segments.
     pub(super) segments_of: Epoch,
-    /// What was not there to be handed over then.
+    /// WAL that was missing when the segments were queued.
     #[serde(default)]
     pub(super) hole: Option<Hole>,
-    /// What was handed over and may be in the archive already.
+    /// Queued files that may already be in the archive.
     #[serde(default)]
     pub(super) doubts: Doubts,
-    /// Where files are that the archive has refused for good.
+    /// Directory with copies of the files that the archive has permanently rejected.
     #[serde(default)]
     pub(super) refused: Option<PathBuf>,
-    /// What looks like a base backup and began before this may be a copy for a member.
+    /// A base backup that started before this LSN may be a member's clone rather than a real
+    /// backup.
     #[serde(default)]
     pub(super) copies_until: Lsn,
 }
 
-/// What is known in one run of the agent.
+/// In-memory archive state for one run of the agent.
 #[derive(Debug, Default)]
 pub(super) struct Watch {
     pub(super) book: Option<Book>,
     looked: Option<Instant>,
-    /// The mode of the running server.
+    /// `archive_mode` of the running server.
     pub(super) mode: Option<Mode>,
-    /// Since when the member leads an epoch.
+    /// Epoch in which this member is primary, and since when.
     leads: Option<(Epoch, Instant)>,
-    /// What the archive lacks and refuses.
+    /// Alarms about missing and rejected files.
     alarms: Vec<Alarm>,
-    /// Whether this standby has lost, or never had, what the archive lacks.
+    /// Whether this member has none of the WAL that is missing from the archive.
     pub(super) lacks_hole: bool,
-    /// Whether the marks of this run of a standby were not looked at yet.
+    /// Whether the archive status files have not been reconciled since this standby started.
     unsettled: bool,
-    /// What the process for backups says, which keeps an archive of its own.
+    /// Status of the backup process, which keeps its own WAL archive.
     pub(super) backup: Option<Note>,
 }
 
@@ -107,9 +109,9 @@ impl Watch {
         self.book.as_ref().and_then(|book| book.known)
     }
 
-    /// From where on WAL has to be kept for the archive, if any has to be. A primary keeps it as well:
-    /// what is not archived when it ends would be gone soon after its start as a standby. The member's
-    /// log goes to `end`.
+    /// Returns the oldest WAL to retain for archiving, if any. `end` is the end of the member's
+    /// WAL. A primary retains it too: WAL that is unarchived when it stops would be removed soon
+    /// after it restarts as a standby.
     pub(super) fn wanted(&self, end: Lsn) -> Wanted {
         let by_command = match (self.mode, self.known()) {
             (Some(Mode::Off | Mode::Always), _) => Wanted::Nothing,
@@ -141,7 +143,8 @@ impl PgDatabase {
         self.settings.state_dir.join("archive.json")
     }
 
-    /// What the member remembers. What cannot be read is forgotten: then more is handed over.
+    /// Loads the archive record. An unreadable record is discarded, which only causes more files to
+    /// be queued.
     async fn book(&self) -> Result<Book> {
         if let Some(book) = &lock(&self.memory).archive.book {
             return Ok(book.clone());
@@ -206,7 +209,7 @@ impl PgDatabase {
         }
         let mut book = self.book().await?;
         let before = book.known;
-        // What is said of an epoch that is still to come is of a cluster that had this name before.
+        // A report from a future epoch belongs to an earlier cluster with the same name.
         let agreed = |known: &Archived| known.epoch <= epoch;
         book.known = before.filter(agreed).max(heard.filter(agreed));
         if leads {
@@ -230,7 +233,8 @@ impl PgDatabase {
         self.keep_book(book).await
     }
 
-    /// Takes what the process for backups says. What cannot be read is as it was: no log is given up for that.
+    /// Reads the status of the backup process. If it is unreadable, the previous status stays, so
+    /// no WAL is released.
     pub(super) async fn read_note(&self) {
         let dir = self.settings.state_dir.clone();
         let read = move || {
@@ -255,7 +259,7 @@ impl PgDatabase {
         }
     }
 
-    /// As the primary of `epoch`: hands over, and finds out how far the archive is.
+    /// On the primary of `epoch`, queues missed files and determines the archive progress.
     async fn serve_archive(
         &self,
         session: &mut Session,
@@ -269,7 +273,7 @@ impl PgDatabase {
             let since = watch.leads.filter(|(led, _)| *led == epoch);
             watch.leads.insert(since.unwrap_or_else(|| (epoch, Instant::now()))).1
         };
-        // What came before the levels gives its copies no label.
+        // Versions that predate feature levels do not label their clones.
         let labelled = level >= Level::SECOND;
         let impatient = since.elapsed() >= PATIENCE;
         let desk = Desk { impatient, labelled, ..self.desk(mode, self.segment_bytes().await?) };
@@ -288,7 +292,7 @@ impl PgDatabase {
             }
             desk.doubt_backups(&mut book, written);
             desk.close_hole(&mut book, epoch)?;
-            // Marks of before the hand-over say nothing of the archive.
+            // Status files from before the backfill say nothing about the archive.
             if marks.is_empty() && book.segments_of == epoch {
                 book.known = desk.judge(&book, epoch, false)?.or(book.known);
             }
@@ -298,20 +302,21 @@ impl PgDatabase {
         let (book, marks, alarms) = blocking(work).await??;
         {
             let watch = &mut lock(&self.memory).archive;
-            // It has handed over what it had of that.
+            // The part of the hole that this member had is now queued.
             (watch.alarms, watch.lacks_hole) = (alarms, book.segments_of == epoch);
         }
         if !marks.is_empty() {
             info!(files = ?marks.keys(), "the archive gets what it lacks from before this primary");
-            // The archiver looks when it is woken, or once a minute.
+            // The archiver runs when it is signaled, or once a minute.
             session.reload().await.map_err(error::sql)?;
         }
         Ok(book)
     }
 
-    /// Hands over histories of unused epochs that were just written, before a promotion: a recovery looks
-    /// for the newest timeline from one number to the next, so the archive is never to have the new one
-    /// alone. Nothing waits for the disk here; what fails, or is lost in a crash, the open primary does.
+    /// Queues the just-written history files of unused epochs before a promotion. Recovery finds
+    /// the newest timeline by probing consecutive numbers, so the archive must never have the new
+    /// history file alone. Nothing is synced here: the writable primary redoes whatever fails or is
+    /// lost in a crash.
     pub(super) async fn hand_over_histories(&self, session: &mut Session, written: Vec<Timeline>) {
         let hand_over = async {
             if self.archive_mode(session).await? == Mode::Off {
@@ -323,7 +328,7 @@ impl PgDatabase {
                 for timeline in written.into_iter().filter(|t| known.is_none_or(|known| *t > known))
                 {
                     let history = history::read(&wal, timeline).ok().flatten();
-                    // Of the others the archive may have the true one.
+                    // For a file that is not a placeholder, the archive may have the real one.
                     if known.is_some() || history.is_some_and(|history| history.is_placeholder()) {
                         archive::offer(&wal, &history::file_name(timeline), &user)?;
                     }
@@ -348,8 +353,8 @@ impl PgDatabase {
         }
     }
 
-    /// What a primary that has ended says of the archive: by its marks, before it is started as
-    /// something else. Nothing fails for it.
+    /// Records a stopped primary's final archive progress from its status files, before it restarts
+    /// in another role. Errors are only logged.
     pub(super) async fn say_last_word(&self, segment_bytes: u64) {
         let say = async {
             let book = self.book().await?;
@@ -392,12 +397,12 @@ mod tests {
                 Some(Note { log_wanted, log_bytes_max: Some(19 << 20), ..Note::default() });
             Watch { book, mode, backup, ..Watch::default() }.wanted(Lsn(20 << 20))
         };
-        // What the sites lack is kept as well, whatever the operator's own archive has.
+        // WAL that the repositories lack is retained too, whatever the operator's archive has.
         let earlier = Lsn(2 << 20);
         assert_eq!(wanted(Some(Mode::On), Some(known), Some(earlier)), Wanted::From(earlier));
         assert_eq!(wanted(Some(Mode::On), Some(known), Some(Lsn(9 << 20))), Wanted::From(until));
         assert_eq!(wanted(Some(Mode::Off), None, Some(earlier)), Wanted::From(earlier));
-        // But no more than the operator allows.
+        // Retention is capped at the configured limit.
         assert_eq!(wanted(Some(Mode::Off), None, Some(Lsn(0))), Wanted::From(Lsn(1 << 20)));
         let wanted = |mode, known| wanted(mode, known, None);
         assert_eq!(wanted(Some(Mode::On), Some(known)), Wanted::From(until));
@@ -406,7 +411,7 @@ mod tests {
         for mode in [Mode::Off, Mode::Always] {
             assert_eq!(wanted(Some(mode), Some(known)), Wanted::Nothing);
         }
-        // PostgreSQL was started anew, and nobody has asked it yet.
+        // PostgreSQL has restarted and has not been queried yet.
         let book = Some(Book { known: Some(known), ..Book::default() });
         let mut watch = Watch { book, mode: Some(Mode::On), ..Watch::default() };
         watch.forget_tree();

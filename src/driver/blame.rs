@@ -1,7 +1,7 @@
-//! What is to blame where a server died before it answered: the machine, settings, or its data.
+//! Finds the cause of a failed start: the host, the settings or the data.
 //!
-//! Owns the questions, which PostgreSQL's last words answer. What follows for settings is
-//! `settings_trial`.
+//! The evidence is PostgreSQL's last fatal error. Settings validation decides what follows for the
+//! settings.
 
 use std::os::unix::fs::MetadataExt;
 
@@ -13,12 +13,12 @@ use crate::settings_trial::ServerSettings;
 use crate::{PgDatabase, blocking, lock, survey};
 
 impl PgDatabase {
-    /// Notes what the tree is started with.
+    /// Records the settings that the server is started with.
     pub(super) fn note_start(&self, settings: ServerSettings) {
         lock(&self.memory).trial.begin(settings);
     }
 
-    /// What the last server gave up with, where it said so since it was started.
+    /// Returns the last server's fatal error, if it logged one since it was started.
     pub(super) async fn said_last(&self) -> Result<Option<Words>> {
         let dir = self.settings.layout.log_dir.clone();
         let marks = {
@@ -32,13 +32,13 @@ impl PgDatabase {
         blocking(move || survey::said_last(&dir, &marks, &mark)).await
     }
 
-    /// The tree before this start died before it answered: counts that against what it was started
-    /// with, where PostgreSQL itself gave up, and not for want of something on the machine.
+    /// Counts a failed start against the settings it used, if PostgreSQL itself exited with an
+    /// error that is not caused by the host.
     pub(super) async fn note_death(&self) -> Result<()> {
         let Some(words) = self.said_last().await?.filter(|w| !w.blame_the_machine()) else {
             return Ok(());
         };
-        // What ALTER SYSTEM has set has precedence over every part of the operator's.
+        // ALTER SYSTEM overrides all of the cluster's settings.
         if self.judge_system(&words).await? {
             return Ok(());
         }
@@ -46,8 +46,8 @@ impl PgDatabase {
         Ok(())
     }
 
-    /// Whether it is proven that the data is why the last server ended before it answered. Where a
-    /// copy that was made for that reason ends the same way, it is not.
+    /// Checks whether the data is proven to have caused the last failed start. Returns `false` if a
+    /// clone made for that reason fails in the same way.
     pub(super) async fn data_to_blame(&self) -> Result<bool> {
         let Some(words) = self.said_last().await?.filter(Words::blame_the_data) else {
             return Ok(false);
@@ -63,7 +63,7 @@ impl PgDatabase {
             trial.kept.as_ref().and_then(|kept| kept.given_up)
         };
         if given_up.is_some() {
-            // Its copy was not begun yet, or this is the copy.
+            // Either the clone has not started yet, or this directory is the clone.
             return Ok(given_up == data);
         }
         warn!(why = %words.text, "PostgreSQL finds its data damaged");

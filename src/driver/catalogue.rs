@@ -1,4 +1,4 @@
-//! The catalogue of settings that the running PostgreSQL knows, for the leader's checks.
+//! Catalog of the settings that the running PostgreSQL supports, for validation on the leader.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::{PgDatabase, STATEMENT};
 impl PgDatabase {
     pub(super) async fn catalogue(&self) -> Result<Catalogue> {
         self.running()?;
-        // Of its own: it is asked for beside what the worker does.
+        // Use a separate session: this runs concurrently with the worker.
         let mut session = Session::new(self.target(), STATEMENT);
         let all = settings_view::catalogue(&mut session).await.map_err(error::sql)?;
         let mut entries =
@@ -23,8 +23,8 @@ impl PgDatabase {
     }
 }
 
-/// Former names of settings, which PostgreSQL takes in files as before and does not list
-/// (`map_old_guc_names` in its source), with those of today.
+/// Obsolete setting names with their current ones. PostgreSQL still accepts them in files but does
+/// not list them (`map_old_guc_names` in its source).
 const FORMER_NAMES: [(&str, &str); 3] = [
     ("sort_mem", "work_mem"),
     // Renamed in 18.
@@ -41,7 +41,7 @@ fn add_former_names(entries: &mut BTreeMap<String, Entry>) {
 }
 
 fn entry(setting: Setting) -> Entry {
-    // In some of ours the operator has a say.
+    // The operator may also set some of the managed settings.
     let owned = conf::is_owned(&setting.name) && !conf::is_shared(&setting.name);
     let reason = |name: &str| {
         let known =
@@ -65,7 +65,7 @@ fn entry(setting: Setting) -> Entry {
 mod tests {
     use super::*;
 
-    /// A specification of before an upgrade stays valid.
+    /// A cluster configuration written before an upgrade stays valid.
     #[test]
     fn settings_are_known_by_their_former_names() {
         let curve = Entry { kind: Kind::Text, context: Context::Reload, owned: None };

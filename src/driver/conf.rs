@@ -1,7 +1,6 @@
-//! PostgreSQL's settings for what the member has to be.
+//! Builds PostgreSQL's configuration files for the member's role and applies them.
 //!
-//! Owns what our settings are made from, and how they get into force. Which of the operator's are
-//! used is for `specification`.
+//! The choice of the operator's settings is made in the cluster settings module.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -27,29 +26,30 @@ use quorate_postgres::sql::Session;
 use quorate_postgres::start::{self, ServerIs};
 use quorate_postgres::{conf, files, hba, manual_edits, tls};
 
-/// The same on all members: a standby must not have less than its primary had (PostgreSQL manual,
-/// section 27.4.3).
+/// Equal on all members, because a standby must not have a lower value than its primary (PostgreSQL
+/// manual, section 27.4.3).
 pub(super) const WAL_SENDERS_MAX: u32 = 32;
 const REPLICATION_SLOTS_MAX: u32 = 32;
 
-/// So much room is more than is written in the seconds until a standby has found its primary.
+/// Free space that exceeds the WAL written in the seconds until a standby has connected to its
+/// primary.
 const SPACE_FOR_LOG: u64 = 1 << 30;
 
-/// How long it may take to find the addresses of a host's name. Known ones come before that.
+/// Timeout for resolving a host name. Cached addresses are returned sooner.
 const RESOLVE: Duration = Duration::from_millis(400);
-/// So many addresses of one host are tried.
+/// Maximum number of addresses tried per host.
 const ADDRESSES_MAX: usize = 4;
-/// How often the addresses of all other members are looked up.
+/// Interval between DNS lookups of all other members.
 const LOOK_UP_EVERY: Duration = Duration::from_secs(30);
 
-/// What our files are made from.
+/// Inputs from which the managed configuration files are rendered.
 #[derive(Clone, PartialEq)]
 pub(super) struct Files {
     pub settings: conf::Settings,
     pub rules: hba::Rules,
 }
 
-/// The setting of a synchronous configuration.
+/// Converts a synchronous configuration to its PostgreSQL setting.
 pub(super) fn synchronous(sync: &SyncConfig, names: &Names) -> Synchronous {
     if sync.w == 0 {
         return Synchronous::Nobody;
@@ -72,20 +72,20 @@ pub(super) fn host_and_port(address: &str) -> Result<(String, u16)> {
 }
 
 impl PgDatabase {
-    /// What a server that is no primary waits for: itself. It is never empty, since the way from
-    /// an empty setting to another is taken by the checkpointer in its own time; and one that is
-    /// promoted by hand acknowledges nothing.
+    /// Returns the synchronous setting of a server that is not primary, which names only the server
+    /// itself. It is never empty, because the checkpointer applies a change from an empty setting
+    /// asynchronously. A manually promoted server also acknowledges no commits with it.
     pub(super) fn standby_sync(&self) -> Synchronous {
         let own = &self.settings;
         Synchronous::Any { count: 1, members: vec![own.keyring.names.standby(&own.member, true)] }
     }
 
-    /// `synchronous_standby_names` of a synchronous configuration.
+    /// Renders `synchronous_standby_names` for a synchronous configuration.
     pub(super) fn names_of(&self, sync: &SyncConfig) -> String {
         synchronous(sync, &self.settings.keyring.names).render()
     }
 
-    /// The role of a standby under this duty.
+    /// Builds the standby role for `duty`.
     pub(super) async fn standby_role(&self, duty: &FollowDuty, eager: bool) -> Result<Role> {
         let (host, port) = host_and_port(duty.streams_from().1)?;
         let own = &self.settings;
@@ -102,21 +102,21 @@ impl PgDatabase {
         })
     }
 
-    /// Whether the log has so much room that nothing can take it all within seconds.
+    /// Checks whether the WAL disk has too much free space to fill up within seconds.
     async fn has_space_for_log(&self) -> bool {
         let wal = self.settings.layout.wal_dir();
         let space = blocking(move || disk::space(&wal)).await;
         space.is_ok_and(|space| space.is_ok_and(|space| space.free_bytes >= SPACE_FOR_LOG))
     }
 
-    /// The role of a standby that was taken over, and has long found its primary.
+    /// Rebuilds the role of a reattached standby, which connected to its primary long ago.
     pub(super) async fn taken_over_role(&self, run: &RunRole) -> Option<Role> {
         let RunRole::Following { epoch, address } = run else { return None };
         let (host, port) = host_and_port(address).ok()?;
         let own = &self.settings;
-        // Its name, and how late it is to be, are not remembered: the worker says so before anything
-        // is repaired. Where it could not, what lies there tells the name.
-        // Older releases keep it in the data directory.
+        // The run state holds neither the standby name nor the replay delay. The worker supplies
+        // both before any repair. Failing that, the existing file shows the name. Older releases
+        // keep that file in the data directory.
         let paths = [
             own.layout.pgdata.join(conf::OWN_SETTINGS),
             own.layout.run_dir.join(conf::REPLICATION_FILE),
@@ -146,9 +146,8 @@ impl PgDatabase {
         })
     }
 
-    /// The addresses of another member's host, as far as they are known: the last ones where they
-    /// cannot be found out now. PostgreSQL would wait for a resolver that does not answer, and neither
-    /// follow nor be sealed meanwhile.
+    /// Resolves another member's host, falling back to the cached addresses. PostgreSQL itself
+    /// would block on an unresponsive resolver, and could neither follow nor be sealed meanwhile.
     pub(super) async fn addresses_of(&self, host: &str) -> Vec<IpAddr> {
         if host.parse::<IpAddr>().is_ok() {
             return Vec::new();
@@ -156,8 +155,8 @@ impl PgDatabase {
         look_up(host).await
     }
 
-    /// Looks the hosts of all other members up from time to time: whoever is primary next may be one
-    /// that was never followed, and the resolver may be lost with the primary.
+    /// Periodically resolves the hosts of all other members. The next primary may be one that this
+    /// member has never followed, and the DNS server may fail together with the primary.
     pub(super) fn learn_addresses(&self, others: &[String]) {
         {
             let memory = &mut lock(&self.memory);
@@ -171,7 +170,7 @@ impl PgDatabase {
         if names.is_empty() {
             return;
         }
-        // The resolver remembers them.
+        // The resolver caches the results.
         tokio::spawn(async move {
             for host in names {
                 let _ = look_up(&host).await;
@@ -179,7 +178,7 @@ impl PgDatabase {
         });
     }
 
-    /// What the files are to be made from, with parameters that PostgreSQL takes.
+    /// Builds the configuration, using only parameters that PostgreSQL accepts.
     pub(super) async fn files(
         &self,
         role: Role,
@@ -190,7 +189,7 @@ impl PgDatabase {
         Ok(self.files_with(role, synchronous, self.server_settings(spec).await?))
     }
 
-    /// The same for a start.
+    /// Builds the configuration for a server start.
     pub(super) async fn files_at_start(
         &self,
         role: Role,
@@ -201,7 +200,7 @@ impl PgDatabase {
         Ok(self.files_with(role, synchronous, self.server_settings_at_start(spec).await?))
     }
 
-    /// The same with the operator's part that the running server has.
+    /// Builds the configuration with the operator settings that the running server already has.
     pub(super) async fn files_in_force(
         &self,
         role: Role,
@@ -257,8 +256,8 @@ impl PgDatabase {
         }
     }
 
-    /// Writes the files of the running server and reloads it. Returns before every process has
-    /// read them.
+    /// Writes the running server's configuration files and reloads it. Returns before every process
+    /// has read them.
     pub(super) async fn reconfigure(&self, session: &mut Session, files: &Files) -> Result<()> {
         let overridden = self.write_files(files).await?;
         // ALTER SYSTEM has precedence over our files.
@@ -271,15 +270,16 @@ impl PgDatabase {
                 format!("{name} was set with ALTER SYSTEM, but is managed here: it was taken back"),
             );
         }
-        // Also where nothing changed: an earlier call can have ended between the two.
+        // Reload even if nothing changed: an earlier call may have been canceled between the write
+        // and the reload.
         let asked_us = session.reload_at().await.map_err(error::sql)?;
         let mut memory = lock(&self.memory);
         (memory.life.reloaded_us, memory.life.reload_due) = (asked_us, false);
         Ok(())
     }
 
-    /// Writes the files of the running server, which has to be told. Returns what ALTER SYSTEM sets
-    /// of them. Whoever waits for it can leave: what is written is remembered all the same.
+    /// Writes the running server's configuration files without reloading. Returns the managed
+    /// settings that ALTER SYSTEM overrides. Safe to cancel: the write is still recorded.
     pub(super) fn write_files(
         &self,
         files: &Files,
@@ -288,7 +288,7 @@ impl PgDatabase {
         let (memory, new) = (self.memory.clone(), files.clone());
         let write = move || {
             let before = lock(&memory).life.installed.clone();
-            // What differs from what was written last was somebody else.
+            // Any difference from the last write is a manual edit.
             let changed = match &before {
                 Some(last) => manual_edits::changed(&layout, &last.settings, &last.rules)?,
                 None => manual_edits::Changed::default(),
@@ -301,7 +301,8 @@ impl PgDatabase {
             let running = ServerIs::Running;
             let done = start::install(&layout, &user, &new.settings, &new.rules, running)?;
             let mut memory = lock(&memory);
-            // Here, and not by who waits for it: where that is left, these are no edits by hand.
+            // Record it here, not in the caller. If the caller is canceled, this write must not be
+            // mistaken for a manual edit.
             memory.life.installed = Some(new);
             memory.life.reload_due = true;
             for name in edited {
@@ -317,8 +318,8 @@ impl PgDatabase {
         async move { turn.write(write).await?.map_err(error::start) }
     }
 
-    /// The settings that a *new* session has: the postmaster has them as well, and whatever it starts
-    /// from now on.
+    /// Returns the settings of a *new* session. The postmaster has them too, as will every process
+    /// that it starts from now on.
     pub(super) async fn look_at_new_session(&self) -> Result<InForce> {
         let sql = "SELECT current_setting('synchronous_standby_names') AS names, \
                    current_setting('quorate.read_only', true) AS read_only, \
@@ -341,19 +342,19 @@ impl PgDatabase {
     }
 }
 
-/// The addresses of a host, as far as they are known soon.
+/// Resolves a host. Returns no addresses on error or timeout.
 async fn look_up(host: &str) -> Vec<IpAddr> {
     let found = tokio::time::timeout(RESOLVE, resolver::addresses(host)).await;
     let mut found = found.ok().and_then(std::result::Result::ok).unwrap_or_default();
-    // Not in the order of the moment: each other one would begin the stream anew.
+    // Keep the order stable: any change would restart streaming.
     found.sort_unstable();
     found.dedup();
     found.truncate(ADDRESSES_MAX);
     found
 }
 
-/// Reads back what `postgres::conf::render_operator` has written, without the defaults that it
-/// adds. Total.
+/// Parses the output of `postgres::conf::render_operator`, omitting the defaults that it adds.
+/// Never fails.
 pub(super) fn parse_operator(text: &str) -> BTreeMap<String, String> {
     let defaults = conf::render_operator(&BTreeMap::new()).unwrap_or_default();
     let parse = |line: &str| {

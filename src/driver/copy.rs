@@ -1,7 +1,7 @@
-//! A copy of another member.
+//! Clones another member's data directory.
 //!
-//! Owns that it is made on the disks where the old data is, and what is asked of its source before and
-//! after. Nothing of the old data is touched where the copy could not even begin.
+//! The clone is placed on the same disks as the old data, and its source is checked before and
+//! after. The old data is left untouched if the clone cannot start.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -25,28 +25,28 @@ use crate::error::{self, Result};
 use crate::replica::QUESTION;
 use crate::{PgDatabase, blocking, disk_space, lock};
 
-/// How often a source is asked for a sign of life while nothing of its copy comes, and how often in
-/// a row it may not answer.
+/// Interval between liveness checks of the source while the clone makes no progress, and the
+/// maximum number of consecutive failed checks.
 const STALL: Duration = Duration::from_secs(15);
 const STALLS_MAX: u32 = 3;
-/// How long a copy may take. A source that is gone ends it within seconds.
+/// Timeout of a clone. A lost source aborts it within seconds.
 const COPY: Duration = Duration::from_secs(24 * 3600);
 
-/// For how long after a copy from the backups the next one is of a member.
+/// Time after a clone from the backups during which the next clone uses a member instead.
 const AGAIN: Duration = Duration::from_secs(600);
-/// For how long nothing may come from the backups.
+/// Maximum time without progress while cloning from the backups.
 const IDLE: Duration = Duration::from_secs(30);
 
-/// Directories of a copy outside of its data directory.
+/// Directories of a clone outside its data directory.
 struct Places {
-    /// The tablespaces of the source, by their numbers.
+    /// The source's tablespaces, by OID.
     theirs: BTreeMap<u32, PathBuf>,
     made: Made,
 }
 
 impl PgDatabase {
-    /// See [`quorate_agent::driver::Database::clone_from`]. What the backups have spares the members; where
-    /// they do not serve, a member is copied.
+    /// See [`crate::agent::driver::Database::clone_from`]. Prefers the backups, which puts no load
+    /// on other members, and falls back to cloning a member.
     pub(super) async fn clone_from(
         &self,
         duty: &FollowDuty,
@@ -78,14 +78,14 @@ impl PgDatabase {
         }
     }
 
-    /// Whether the backups are tried first: not soon after a copy from them, which did not last, nor after
-    /// they did not answer.
+    /// Checks whether to try the backups first. They are skipped soon after a clone from them
+    /// (which evidently did not last) and after they timed out.
     fn may_use_backups(&self) -> bool {
         let last = lock(&self.memory).from_backups;
         self.settings.backups.is_some() && last.is_none_or(|at| at.elapsed() > AGAIN)
     }
 
-    /// The program that copies from the backups.
+    /// Builds the command that clones from the backups.
     fn program_for_backups(
         &self,
         duty: &FollowDuty,
@@ -129,9 +129,9 @@ impl PgDatabase {
         let address = standby.map_or(&duty.address, |s| &s.address);
         let remote = self.remote(address)?;
         let name = settings.member.slot_name();
-        // A slot that has lost its WAL serves nobody; its server makes it anew. On a standby one
-        // that is held does not either: a temporary one will do, since what comes after the copy is
-        // taken from the primary.
+        // A slot that has lost its WAL is unusable, and its server recreates it. An active slot on
+        // a standby is unusable too. A temporary slot is enough there, because the WAL after the
+        // clone comes from the primary.
         let found = remote.slot(&name, QUESTION).await.map_err(error::sql)?;
         let create_slot = found.is_none();
         // `pg_basebackup` advances its slot. An optional copy must leave the member's slot where it is, so that the
@@ -165,7 +165,7 @@ impl PgDatabase {
             count.fetch_add(1, Ordering::Relaxed);
             progress(p.bytes_done, p.bytes_total);
         };
-        // The copy is put into its place as a whole, also where it is given up in the middle of that.
+        // Moving the clone into place always completes, even if this future is dropped midway.
         let turning = self.turning.begin();
         let finish = move || {
             let _turning = turning;
@@ -184,7 +184,7 @@ impl PgDatabase {
         layout.forget_wal_disk().map_err(error::file)?;
         self.settings.move_to(layout);
         if let Some(standby) = standby {
-            // One that follows another primary by now may have given WAL of that.
+            // A standby that now follows another primary may have sent that primary's WAL.
             self.check_promise(duty, standby).await?;
         }
         if copied.timeline > duty.epoch.timeline() {
@@ -198,16 +198,16 @@ impl PgDatabase {
         Ok(copied.control.system_id)
     }
 
-    /// Where the copy is made: its data directory, and what of it lies on other disks.
+    /// Chooses the clone's data directory and creates its directories on other disks.
     async fn make_places(&self, remote: &Remote) -> Result<(Layout, Places)> {
         let theirs = remote.tablespaces(QUESTION).await.map_err(error::sql)?;
         let (layout, user) = (self.settings.layout.clone(), self.user.clone());
-        // Nobody else changes the old directory meanwhile, also where this is given up.
+        // Nothing else may change the old directory meanwhile, even if this future is dropped.
         let turning = self.turning.begin();
         let made = blocking(move || {
             let _turning = turning;
             let layout = layout.for_new().map_err(error::place)?;
-            // What an earlier one has left would be in the way.
+            // Leftovers of an earlier clone would be in the way.
             layout.remove_new_dir(&user).map_err(error::place)?;
             let old = layout.last_data().map_err(error::place)?;
             let mut wal = None;
@@ -223,8 +223,8 @@ impl PgDatabase {
         made.await?
     }
 
-    /// Removes the oldest of what is kept aside, by the bounds. Nobody waits for it, and not having
-    /// done it is no reason to fail what was done.
+    /// Removes the oldest set-aside data directories that exceed the limits. Runs in the
+    /// background, and a failure is only logged.
     pub(super) fn prune(&self) {
         let (layout, user) = (self.settings.layout.clone(), self.user.clone());
         let (count, bytes) = (self.settings.aside_count_max, self.settings.aside_bytes_max);
@@ -244,7 +244,7 @@ impl PgDatabase {
     }
 }
 
-/// Ends when nothing of a copy has come for a while.
+/// Completes when the clone has made no progress for a while.
 async fn idle(moved: &AtomicU64) {
     let mut before = u64::MAX;
     loop {
@@ -257,8 +257,8 @@ async fn idle(moved: &AtomicU64) {
     }
 }
 
-/// Ends when nothing of a copy comes any more and its source does not answer either. A server that
-/// is stopped keeps its connections.
+/// Completes when the clone makes no progress and its source does not respond either. A frozen
+/// server keeps its connections open.
 async fn stalled(remote: &Remote, moved: &AtomicU64) -> String {
     let (mut before, mut unanswered) = (moved.load(Ordering::Relaxed), 0);
     loop {

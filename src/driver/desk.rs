@@ -1,9 +1,10 @@
-//! What a primary hands over to its archiver, and what it knows of the archive by its marks.
+//! Queues WAL for `archive_command` that a failed primary did not archive, and derives the archive
+//! progress from `archive_status`.
 //!
-//! PostgreSQL archives only what it has written itself. What a primary that is gone had not archived
-//! yet, and the histories of epochs that nobody was promoted in, nobody would: a recovery from the
-//! archive would end before them, without an error. Owns that this is found out, and that no file which
-//! the archive may lack goes before a person had a look.
+//! PostgreSQL archives only the WAL that it wrote itself. Nothing would archive a lost primary's
+//! backlog, or the history files of epochs without a promotion, and recovery from the archive would
+//! silently stop before them. This module finds those files. A file that the archive may lack is
+//! kept until an operator has reviewed it.
 
 use std::cmp::Reverse;
 
@@ -24,16 +25,16 @@ use crate::archive::{Book, Mode};
 use crate::doubts::Marks;
 use crate::error::{self, Result};
 
-/// The open primary's archive.
+/// Inputs for backfilling the archive from one member's `pg_wal`.
 pub(super) struct Desk {
     pub layout: Layout,
     pub segment_bytes: u64,
     pub user: OsUser,
     pub mode: Mode,
-    /// Whether the last word of the primary before is waited for no more.
+    /// Whether the wait for the previous primary's final report has timed out.
     pub impatient: bool,
-    /// Whether every copy for a member has our label. One for an earlier version looks like a base
-    /// backup of the operator.
+    /// Whether every member clone carries Quorate's backup label. A clone made by an earlier
+    /// version looks like the operator's base backup.
     pub labelled: bool,
 }
 
@@ -53,8 +54,8 @@ impl Desk {
         Ok(())
     }
 
-    /// The marks that histories from before `own` need. A primary whose version did not hand
-    /// placeholders over has archived none of them.
+    /// Returns the status changes for the history files before timeline `own`. A primary of a
+    /// version that did not queue placeholders has archived none of them.
     fn histories(&self, shelf: &Shelf, book: &Book, own: Timeline) -> Result<Marks> {
         let mut marks = Marks::new();
         let known = book.known.map(|k| k.histories);
@@ -74,9 +75,9 @@ impl Desk {
         Ok(marks)
     }
 
-    /// What waits here, of a time when this member was the primary, and was archived by another one
-    /// since: the command may refuse it, and then nothing else would be archived. What else waits is
-    /// in doubt.
+    /// Marks as done the files that are still pending from this member's time as primary but were
+    /// archived by another primary since. The command might reject them, which would block all
+    /// archiving. The other pending files are recorded as possibly archived.
     pub fn settle(&self, book: &mut Book, own: Option<Epoch>) -> Result<Marks> {
         let Some(known) = book.known.filter(|_| self.mode == Mode::On) else {
             return Ok(Marks::new());
@@ -88,7 +89,7 @@ impl Desk {
             let begins = segment.map(|s| s.start(self.segment_bytes));
             *archived &= !begins.is_some_and(|at| known.hole.0.is_some_and(|hole| hole.has(at)));
         }
-        // What this primary has written itself is in no doubt.
+        // Files that this primary wrote itself cannot be in the archive yet.
         let own = own.map(|epoch| format!("{:08X}", epoch.timeline().0));
         let doubtful = |(name, archived): &(&String, &bool)| {
             !**archived && own.as_ref().is_none_or(|own| !name.starts_with(own))
@@ -100,8 +101,8 @@ impl Desk {
         Ok(marks)
     }
 
-    /// Hands over what the primaries before `epoch` owe, as far as that is known. Returns the marks
-    /// that were set.
+    /// Queues the files that the primaries before `epoch` are known not to have archived. Returns
+    /// the status changes made.
     pub fn hand_over(&self, book: &mut Book, epoch: Epoch) -> Result<Marks> {
         if (book.histories_of, book.segments_of) == (epoch, epoch) {
             return Ok(Marks::new());
@@ -114,7 +115,7 @@ impl Desk {
         let shelf = self.look()?;
         if book.histories_of != epoch {
             marks.extend(self.histories(&shelf, book, epoch.timeline())?);
-            // Some were handed over before the promotion.
+            // Some were queued before the promotion.
             let before = shelf.histories(Timeline(1), epoch.timeline());
             let waits = before.filter(|(_, mark)| *mark == Some(Mark::Ready));
             let waits: Vec<String> = waits.map(|(t, _)| history::file_name(t)).collect();
@@ -157,22 +158,23 @@ impl Desk {
         Ok(marks)
     }
 
-    /// Remembers that what has begun up to `written` may be a copy for a member without a label: its
-    /// file stays when all members have one.
+    /// Records that a backup started at or before `written` may be an unlabeled member clone. Its
+    /// backup history file remains after all members have been upgraded.
     pub fn doubt_backups(&self, book: &mut Book, written: Option<Lsn>) {
-        // A backup begins with a new segment, and the book is written once for each.
+        // A backup starts in a new segment. Rounding up writes the record only once per segment.
         let end = written.map(|at| Lsn(at.0.next_multiple_of(self.segment_bytes)));
         book.copies_until = book.copies_until.max(end.unwrap_or_default());
     }
 
-    /// Forgets the hole once a base backup has begun behind it: nobody needs that WAL any more.
+    /// Clears the hole once a base backup has started after it, because recovery no longer needs
+    /// that WAL.
     pub fn close_hole(&self, book: &mut Book, epoch: Epoch) -> Result<()> {
         let Some(hole) = book.hole.filter(|_| self.labelled) else { return Ok(()) };
         let Some(history) = self.history(epoch.timeline())? else { return Ok(()) };
         for name in self.look()?.backups_since(&history, hole.end.max(book.copies_until)) {
             let path = self.layout.wal_dir().join(name);
             let about = files::read_if_exists(&path).map_err(error::file)?.unwrap_or_default();
-            // A copy that became a member is no backup.
+            // A member clone is not a backup.
             let ours = format!("LABEL: {}", basebackup::APPLICATION_NAME);
             if !String::from_utf8_lossy(&about).lines().any(|line| line == ours) {
                 info!(backup = name, "no recovery needs the WAL that the archive lacks any more");
@@ -183,8 +185,8 @@ impl Desk {
         Ok(())
     }
 
-    /// Keeps files aside that are given up as archived, before they are marked as such: what the
-    /// archive has may be half a file. Of a placeholder any content will do.
+    /// Saves a copy of each rejected file before it is marked as archived, because the archive's
+    /// version may be truncated. Placeholders are skipped, since any content will do.
     pub fn put_aside(&self, book: &mut Book, marks: &mut Marks) -> Result<()> {
         let given_up = marks.iter().filter(|(_, mark)| **mark == Some(Mark::Done));
         let given_up: Vec<String> = given_up.map(|(name, _)| name.clone()).collect();
@@ -216,7 +218,8 @@ impl Desk {
             .and_then(|_| files::copy_file(&self.layout.wal_dir().join(name), &to, &self.user))
             .and_then(|_| files::sync_dir(&dir));
         if copied.is_err() {
-            // Half a file would be taken for a whole one, and an empty directory for some.
+            // A partial file would be mistaken for a complete one, and an empty directory for saved
+            // files.
             let _ = std::fs::remove_file(&to);
             let _ = std::fs::remove_dir(&dir);
         }
@@ -224,7 +227,8 @@ impl Desk {
         copied.map_err(error::file)
     }
 
-    /// On a standby: the WAL that is here and not in the archive, and whether none of that is here.
+    /// On a standby, returns the range of local segments that the archive lacks, and whether there
+    /// are none.
     pub fn held(&self, book: &Book) -> Result<(Option<String>, bool)> {
         let known = book.known.filter(|_| self.mode == Mode::On);
         let Some((known, hole)) = known.and_then(|k| Some((k, k.hole.0?))) else {
@@ -241,7 +245,7 @@ impl Desk {
         if first == last { name(first) } else { format!("{} to {}", name(first), name(last)) }
     }
 
-    /// What a person is told of the archive by the primary of `epoch`.
+    /// Returns the archive alarms of the primary of `epoch`.
     pub fn alarms_of_primary(&self, book: &mut Book, epoch: Epoch) -> Result<Vec<Alarm>> {
         let about = |subject, text| Alarm::about(AlarmCode::ArchiveFailing, subject, text);
         let mut alarms = self.alarm_of_kept(book)?;
@@ -272,7 +276,7 @@ impl Desk {
         Ok(alarms)
     }
 
-    /// The same by a standby, which has `held`.
+    /// Returns the archive alarms of a standby that holds the missing segments `held`.
     pub fn alarms_of_standby(&self, book: &mut Book, held: Option<String>) -> Result<Vec<Alarm>> {
         let mut alarms = self.alarm_of_kept(book)?;
         alarms.extend(held.map(|names| {
@@ -286,7 +290,7 @@ impl Desk {
         Ok(alarms)
     }
 
-    /// Of what was put aside, until a person has removed it.
+    /// Returns an alarm about the saved rejected files until the operator removes them.
     fn alarm_of_kept(&self, book: &mut Book) -> Result<Vec<Alarm>> {
         let Some(dir) = &book.refused else { return Ok(Vec::new()) };
         if !files::exists(dir).map_err(error::file)? {
@@ -301,7 +305,8 @@ impl Desk {
         Ok(vec![Alarm::about(AlarmCode::ArchiveFailing, "kept", text)])
     }
 
-    /// How far the archive is, by the marks of the primary of `epoch`, which are true.
+    /// Computes the archive progress from the status files of the primary of `epoch`, which are
+    /// authoritative.
     pub fn judge(&self, book: &Book, epoch: Epoch, ended: bool) -> Result<Option<Archived>> {
         let timeline = epoch.timeline();
         let Some(history) = self.history(timeline)? else { return Ok(None) };
@@ -310,7 +315,7 @@ impl Desk {
             Some(k) if k.epoch == epoch => (k.until, k.histories),
             Some(k) => {
                 let until = self.until(&history, &k).min(self.begin(history.start()));
-                // What it has of the hole was handed over as well.
+                // The local part of the hole was queued too.
                 (k.hole.0.map_or(until, |hole| until.min(hole.from)), k.histories)
             }
             None => (self.begin(history.start()), Timeline(1)),
@@ -325,13 +330,13 @@ impl Desk {
         }))
     }
 
-    /// Up to where a log with this history is archived, by what the primary of another epoch has said:
-    /// that is of another log from where both part.
+    /// Returns the LSN up to which WAL with this history is archived, according to the primary of
+    /// another epoch. Its report does not apply past the point where the two timelines diverge.
     fn until(&self, history: &History, known: &Archived) -> Lsn {
         known.until.min(self.begin(history.common(known.epoch.timeline(), known.start)))
     }
 
-    /// The beginning of the segment with the byte at `lsn`.
+    /// Returns the start of the segment that contains `lsn`.
     fn begin(&self, lsn: Lsn) -> Lsn {
         Lsn(lsn.0 - lsn.0 % self.segment_bytes)
     }
@@ -346,8 +351,8 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// `pg_wal` of a member that followed epoch 3 and was promoted in epoch 6: epochs 4 and 5 were
-    /// never led.
+    /// Creates the `pg_wal` of a member that followed epoch 3 and was promoted in epoch 6. Epochs 4
+    /// and 5 never had a primary.
     fn promoted(mode: Mode) -> (tempfile::TempDir, Desk) {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
@@ -366,7 +371,7 @@ mod tests {
         write("00000006.history", text, true);
         for number in 8..14 {
             let segment = Segment { timeline: Timeline(3), number };
-            // What it received.
+            // WAL received by streaming.
             write(&segment.file_name(MIB), String::new(), number < 13);
         }
         let own = Segment { timeline: Timeline(6), number: 13 };
@@ -381,7 +386,7 @@ mod tests {
         Book { known, ..Book::default() }
     }
 
-    /// What is handed over, by the last digits of the names.
+    /// Runs the backfill and returns the shortened names of the queued files.
     fn handed(desk: &Desk, book: &mut Book) -> Vec<String> {
         let marks = desk.hand_over(book, Epoch(6)).unwrap();
         assert_eq!(book.hole, None);
@@ -394,7 +399,7 @@ mod tests {
     fn a_successor_hands_over_what_is_owed_and_no_more() {
         let (_dir, desk) = promoted(Mode::On);
         let mut book = knows(11, false);
-        // Histories at once; for the rest the old primary may still have a word to say.
+        // History files are queued at once. Segments wait for the old primary's final report.
         assert_eq!(handed(&desk, &mut book), ["4.history", "5.history"]);
         assert_eq!(handed(&desk, &mut book), Vec::<String>::new());
         assert_eq!(book.segments_of, Epoch(0));
@@ -403,7 +408,7 @@ mod tests {
         assert_eq!(book.segments_of, Epoch(6));
         assert_eq!(handed(&desk, &mut book), Vec::<String>::new(), "once");
 
-        // Nothing of that is archived yet, and then all is.
+        // First none of it is archived, then all of it.
         let known = |book: &Book| desk.judge(book, Epoch(6), false).unwrap().unwrap();
         assert_eq!((known(&book).until, known(&book).histories), (Lsn(12 * MIB), Timeline(3)));
         for name in ["00000004.history", "00000005.history", "00000003000000000000000C"] {
@@ -444,7 +449,7 @@ mod tests {
     fn placeholders_of_earlier_versions_are_handed_over() {
         let (_dir, desk) = promoted(Mode::On);
         for name in ["00000004.history", "00000005.history"] {
-            // As a standby has them that followed the member which wrote them.
+            // This is their status on a standby that followed the member that wrote them.
             set_mark(&desk.layout.wal_dir(), name, Some(Mark::Done), &desk.user).unwrap();
         }
         let mut book = Book::default();
@@ -452,7 +457,7 @@ mod tests {
         assert_eq!(book.segments_of, Epoch(6), "of segments nothing is known");
     }
 
-    /// Segments of epoch 3, which are gone from there.
+    /// Removes these segments of epoch 3.
     fn lose(desk: &Desk, numbers: std::ops::Range<u64>) {
         for number in numbers {
             let name = Segment { timeline: Timeline(3), number }.file_name(MIB);
@@ -468,7 +473,7 @@ mod tests {
 
     #[test]
     fn what_the_primary_lacks_is_kept_by_who_has_it() {
-        // The primary has no segments 8 and 9, and archives all others.
+        // The primary lacks segments 8 and 9, and archives all others.
         let (_a, primary) = promoted(Mode::On);
         lose(&primary, 8..10);
         let mut book = knows(8, true);
@@ -485,8 +490,8 @@ mod tests {
         let alarms = |book: &mut Book| told(primary.alarms_of_primary(book, Epoch(6)).unwrap());
         assert_eq!(alarms(&mut book), [("hole".to_owned(), true)]);
 
-        // A standby that has them keeps them, and hands them over once it is the primary; also what
-        // waits there of a time when it was the primary itself is not taken for archived.
+        // A standby that has them retains them and queues them after its promotion. Files still
+        // pending from its own time as primary are not assumed to be archived.
         let (_c, standby) = promoted(Mode::On);
         let third = "000000030000000000000009";
         set_mark(&standby.layout.wal_dir(), third, Some(Mark::Ready), &standby.user).unwrap();
@@ -567,7 +572,7 @@ mod tests {
         assert!(book.hole.is_some());
         let text = &old.alarms_of_primary(&mut book, Epoch(6)).unwrap()[0].text;
         assert!(text.contains("once all nodes have this version"), "{text}");
-        // All are new now, and its file is still there.
+        // All nodes are upgraded now, but the clone's backup history file remains.
         desk.doubt_backups(&mut book, None);
         desk.close_hole(&mut book, Epoch(6)).unwrap();
         assert!(book.hole.is_some());
@@ -579,7 +584,7 @@ mod tests {
     #[test]
     fn what_a_lost_epoch_has_archived_is_of_another_log() {
         let (_dir, desk) = promoted(Mode::On);
-        // Epoch 5 began at segment 10, and its primary was given up with all that it had.
+        // Epoch 5 started at segment 10, and its primary was abandoned with all of its WAL.
         let mut book = knows(12, true);
         let known = book.known.as_mut().unwrap();
         (known.epoch, known.start) = (Epoch(5), Lsn(10 * MIB + 7));
@@ -609,7 +614,7 @@ mod tests {
         assert!(alarms[0].text.contains(dir.to_str().unwrap()), "{alarms:?}");
         std::fs::remove_dir_all(&dir).unwrap();
         assert!(desk.alarms_of_standby(&mut book, None).unwrap().is_empty());
-        // What is not kept is not given up.
+        // A file that cannot be saved is not marked as archived.
         let mut gone = Marks::from([done("0000000300000000000000FF")]);
         desk.put_aside(&mut book, &mut gone).unwrap();
         assert!(gone.is_empty() && book.doubts.has("0000000300000000000000FF"));

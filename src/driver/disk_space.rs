@@ -1,7 +1,7 @@
-//! Whether a copy fits, on each disk that a part of it goes to.
+//! Checks that a clone fits on every file system that it will use.
 //!
-//! Owns that this is known before anything of the old data is touched, and that it is known as well
-//! whether the directories can be made at all.
+//! The check runs before the old data is touched. It also verifies that the directories can be
+//! created.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -24,31 +24,31 @@ use crate::replica::QUESTION;
 use crate::survey::nearest;
 use crate::{PgDatabase, blocking, lock};
 
-/// How long the primary may take to count its files.
+/// Timeout for measuring the primary's data size.
 const COUNT: Duration = Duration::from_secs(9);
-/// For how long that number is good: it is only waited for room.
+/// Cache lifetime of the measured size, which is only reused while waiting for disk space.
 const COUNTED_FOR: Duration = Duration::from_secs(60);
 
-/// What a primary was found to have.
+/// Measured size of a primary's data.
 #[derive(Clone)]
 pub(super) struct CopyNeed {
     address: String,
     at: Instant,
     /// Bytes in the data directory, and in each tablespace.
     bytes: BTreeMap<Option<u32>, u64>,
-    /// Where its tablespaces are.
+    /// Tablespace locations, by OID.
     tablespaces: BTreeMap<u32, PathBuf>,
 }
 
-/// What goes to one file system.
+/// Bytes that a clone writes to one file system.
 struct Share {
-    /// A directory on it.
+    /// A directory on that file system.
     path: PathBuf,
     bytes: u64,
 }
 
 impl Share {
-    /// What has to be free: also what must stay free after it, and for the WAL that is written
+    /// Returns the required free space, including the reserve that must remain and the WAL written
     /// meanwhile.
     fn needed(&self) -> u64 {
         let stays = space(&self.path).map_or(0, |s| s.critical_bytes()) + CRITICAL_BYTES_MIN;
@@ -71,7 +71,7 @@ impl PgDatabase {
         let count_max = self.settings.aside_count_max;
         let looked = blocking(move || {
             let layout = layout.for_new().map_err(error::place)?;
-            // An unfinished copy takes room, and is worth nothing.
+            // An unfinished clone is useless and takes up space.
             layout.remove_new_dir(&user).map_err(error::place)?;
             let old = layout.last_data().map_err(error::place)?;
             let shares = shares(&layout, old.as_deref(), &need, &user)?;
@@ -89,8 +89,8 @@ impl PgDatabase {
         looked.await?
     }
 
-    /// How much the primary has; nothing where it does not tell, since the want of a number is no want
-    /// of room.
+    /// Returns the size of the primary's data, or zero if it cannot be measured: an unknown size
+    /// does not mean a lack of space.
     async fn need_of(&self, duty: &FollowDuty) -> Result<CopyNeed> {
         let known = lock(&self.memory).copy_need.clone();
         let is_new = |n: &CopyNeed| n.address == duty.address && n.at.elapsed() < COUNTED_FOR;
@@ -115,8 +115,8 @@ impl PgDatabase {
     }
 }
 
-/// What of a copy goes to which file system: the first is that of the data directory. Tries whether
-/// every directory can be made.
+/// Splits a clone by file system, starting with that of the data directory. Also tests that every
+/// directory can be created.
 fn shares(
     layout: &Layout,
     old: Option<&Path>,
@@ -151,21 +151,21 @@ fn add(shares: &mut Vec<Share>, path: &Path, bytes: u64) {
     }
 }
 
-/// The directory elsewhere that the WAL of `old` is in, where that file system has no room for more. On
-/// a disk of its own nobody could make any.
+/// Returns the external WAL directory of `old` if its file system is full. On a dedicated disk, the
+/// operator could not free any space.
 fn full_wal_disk(old: &Path) -> Option<PathBuf> {
     let all = outlying::of(old).ok()?;
     let dir = all.into_iter().find(|o| o.tablespace.is_none())?.dir;
     space(&dir).is_ok_and(|space| space.is_short_for_wal()).then_some(dir)
 }
 
-/// How much WAL comes to the old data directory, so that there is room on its own disk.
+/// Returns the bytes of WAL that must move into the old data directory to free the WAL disk.
 fn wal_that_moves(old: &Path) -> u64 {
     full_wal_disk(old).map_or(0, |dir| outlying::wal_bytes(&dir))
 }
 
-/// Makes room on a WAL disk that is full of the WAL of `old`: it is in that data directory from then
-/// on, and the disk is remembered.
+/// Frees a full WAL disk by moving the WAL of `old` into its data directory, and records the disk's
+/// location.
 pub(super) fn free_wal_disk(
     layout: &Layout,
     old: &Path,
@@ -177,7 +177,7 @@ pub(super) fn free_wal_disk(
     outlying::move_wal(old, None, user)
 }
 
-/// Where the WAL of `old` lies elsewhere, or would if there had been room.
+/// Returns the external WAL directory of `old`, even if its WAL was moved away for lack of space.
 pub(super) fn wal_disk(
     layout: &Layout,
     old: &Path,
@@ -186,7 +186,7 @@ pub(super) fn wal_disk(
     own.map_or_else(|| layout.wal_disk(), |own| Ok(Some(own.dir)))
 }
 
-/// Moves WAL that had to leave its disk back there. It stays where there is still no room for it.
+/// Moves displaced WAL back to its own disk, unless that disk still lacks the space.
 pub(super) fn return_wal(layout: &Layout, user: &OsUser) -> std::result::Result<(), files::Error> {
     let Some(dir) = layout.wal_disk()? else { return Ok(()) };
     if !outlying::of(&layout.pgdata)?.iter().any(|o| o.tablespace.is_none()) {

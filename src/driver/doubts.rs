@@ -1,11 +1,12 @@
-//! Files that were handed over to the archive and may be there already.
+//! Retries of queued WAL files that may already be in the archive.
 //!
-//! Owns what becomes of them. What a primary has archived right before its node was lost, nobody can
-//! know. Many an `archive_command` refuses a file that is there (the one in PostgreSQL's manual does,
-//! section 26.3.1), and the archiver goes on to no other until it is taken. So a file that is refused
-//! is set aside, and offered again once another one was taken. An archive can be away for moments, at
-//! just these: only one that is refused again and again over minutes, each time between two that are
-//! taken, is there already. Until then its WAL is kept.
+//! It is impossible to know what a primary archived just before its node was lost. Many
+//! `archive_command`s reject an existing file (including the one in the PostgreSQL manual, section
+//! 26.3.1), and the archiver does not move on until the file is accepted. A rejected file is
+//! therefore deferred, and retried after another file has been archived. The archive may also be
+//! briefly unavailable at exactly those attempts. So a file counts as archived only after it has
+//! been rejected repeatedly over minutes, each time between two successes. Until then its WAL is
+//! retained.
 
 use std::collections::BTreeMap;
 
@@ -15,26 +16,26 @@ use quorate_postgres::sql::Session;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-/// So often in a row the archiver tries a file before it pauses (`NUM_ARCHIVE_RETRIES`).
+/// Consecutive attempts that the archiver makes on a file before it pauses (`NUM_ARCHIVE_RETRIES`).
 const TRIES: u64 = 3;
 
-/// A segment that was refused so often is in the archive. The pauses in between double, from a few
-/// looks on, of which there is one a second: that takes about eight minutes.
+/// Number of rejections after which a segment counts as archived. The backoff between them starts
+/// at a few polls (one per second) and doubles, for a total of about eight minutes.
 const REFUSALS: u32 = 6;
 const PAUSE: u32 = 15;
-/// Of a history it matters little who wrote it, as long as there is one.
+/// Rejection limit for history files. It hardly matters who wrote one, as long as it exists.
 const REFUSALS_OF_HISTORY: u32 = 2;
-/// So many names are told at a time.
+/// Maximum number of file names in an alarm.
 const NAMES_MAX: usize = 4;
 
-/// What the archiver counts, since it was reset last.
+/// Archiver counters since their last reset.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Stats {
-    /// Files that were archived.
+    /// Number of archived files.
     archived: u64,
-    /// Attempts that failed.
+    /// Number of failed attempts.
     failed: u64,
-    /// The file that it fails with now.
+    /// File that is currently failing.
     failing: Option<String>,
 }
 
@@ -52,20 +53,21 @@ impl Stats {
     }
 }
 
-/// What is known of one file.
+/// Retry state of one file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Doubt {
-    /// How often it was refused, a few attempts each time.
+    /// Number of rejections, each consisting of a few attempts.
     refused: u32,
-    /// How many files had been archived when it was set aside; `None` while it is offered.
+    /// Archived-file count at the time the file was deferred; `None` while it is queued.
     aside_at: Option<u64>,
-    /// How many looks ago that was.
+    /// Number of polls since the file was deferred.
     #[serde(default)]
     looks: u32,
 }
 
 impl Doubt {
-    /// Whether it is offered again, or given up, now: the archive has taken another one since.
+    /// Checks whether to retry the file, or to mark it as done, now. Another file must have been
+    /// archived since it was deferred.
     fn is_due(&self, name: &str, archived: u64) -> bool {
         let pause = match self.refused {
             _ if is_history(name) => 0,
@@ -80,18 +82,18 @@ impl Doubt {
     }
 }
 
-/// Files by name, in the order in which they are archived.
+/// Files that may already be archived, by name, in archiving order.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Doubts {
     files: BTreeMap<String, Doubt>,
-    /// The file that fails, and how many attempts had failed before.
+    /// The failing file, and the failure count before it started to fail.
     #[serde(skip)]
     failing: Option<(String, u64)>,
     #[serde(skip)]
     failed: Option<u64>,
 }
 
-/// Marks that have to change, by the names of files.
+/// Archive status changes to apply, by file name.
 pub(super) type Marks = BTreeMap<String, Option<Mark>>;
 
 impl Doubts {
@@ -104,13 +106,13 @@ impl Doubts {
         self.files.contains_key(name)
     }
 
-    /// Which marks have to change.
+    /// Updates the retry state and returns the status changes to apply.
     pub(super) fn judge(&mut self, shelf: &Shelf, stats: &Stats) -> Marks {
         let refusals = self.refusals(stats);
         let mut works = false;
         self.files.retain(|name, doubt| match shelf.mark_of(name) {
             Some(Some(Mark::Done)) => {
-                // It was refused only since the archive was away.
+                // It was rejected only because the archive was unavailable.
                 works |= doubt.refused > 0;
                 false
             }
@@ -144,7 +146,7 @@ impl Doubts {
         }
     }
 
-    /// Segments that the archive refuses, for a person.
+    /// Formats the segments that the archive rejects, for an alarm.
     pub(super) fn refused(&self) -> Option<String> {
         let refused = |(name, doubt): &(&String, &Doubt)| doubt.refused >= 2 && !is_history(name);
         let names: Vec<&str> = self.files.iter().filter(refused).map(|(n, _)| n.as_str()).collect();
@@ -168,7 +170,7 @@ impl Doubts {
         marks
     }
 
-    /// How many attempts have failed in a row with the file that fails now.
+    /// Returns the number of consecutive failed attempts on the currently failing file.
     fn refusals(&mut self, stats: &Stats) -> u64 {
         let before = self.failed.replace(stats.failed).unwrap_or(stats.failed);
         let Some(name) = &stats.failing else {
@@ -197,7 +199,7 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// An archiver with a command that refuses what is there, and our looks in between.
+    /// Simulated archiver whose command rejects existing files, with the agent polling in between.
     struct Bench {
         dir: tempfile::TempDir,
         store: BTreeSet<String>,
@@ -231,7 +233,7 @@ mod tests {
             }
         }
 
-        /// One that is archived between two looks.
+        /// Simulates a file that is archived between two polls.
         fn take(&mut self, name: &str) {
             self.write(name, false);
             self.mark(name, Some(Mark::Done));
@@ -252,7 +254,7 @@ mod tests {
             ready.min_by_key(|name| (!is_history(name), name.clone()))
         }
 
-        /// The archiver works until it is stuck, and then we look, a few times.
+        /// Repeatedly runs the archiver until it is stuck, then polls.
         fn run(&mut self) {
             self.look_often(60);
         }
@@ -283,8 +285,8 @@ mod tests {
 
     #[test]
     fn what_is_there_already_holds_nothing_up() {
-        // The primary that is gone has archived two segments more than it could tell, and somebody
-        // else was promoted in an epoch that has a placeholder here.
+        // The lost primary archived two more segments than it reported, and another member was
+        // promoted in an epoch that has a placeholder here.
         let there = [segment(1), segment(2), "00000004.history".to_owned()];
         let mut bench = Bench::new(&there);
         let handed = [there.to_vec(), vec![segment(3), segment(4), "00000003.history".to_owned()]];
@@ -336,7 +338,7 @@ mod tests {
         }
         bench.run();
         for number in 6..10 {
-            // It takes one, and is away whenever one of those is offered.
+            // The archive accepts one file, but is unavailable whenever a deferred one is retried.
             bench.take(&segment(number));
             bench.run();
         }

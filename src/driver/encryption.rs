@@ -1,8 +1,9 @@
-//! Whether the member's server encrypts, and with which certificate.
+//! TLS for the member's PostgreSQL: whether it is enabled, and with which certificate.
 //!
-//! It does by itself, with a certificate that the node makes, unless the operator says himself how: in
-//! the specification, by hand, or by ALTER SYSTEM. The files lie beside the member's record, and not in
-//! the data directory, which is replaced as a whole.
+//! TLS is enabled automatically with a certificate issued by the node, unless the operator
+//! configures it in the cluster configuration, in a file, or with ALTER SYSTEM. The certificate
+//! files are stored next to the member record, because the data directory can be replaced as a
+//! whole.
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -15,45 +16,45 @@ use tracing::{info, warn};
 use crate::error::{self, Result};
 use crate::{PgDatabase, blocking, lock};
 
-/// How often it is looked whether the operator has taken it into his own hands.
+/// Interval between checks for the operator's own TLS settings.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 
-/// How long that may take: a start and a takeover wait for it.
+/// Timeout of that check. A start and a failover wait for it.
 const FIND: Duration = Duration::from_secs(3);
 
-/// How long a takeover may look for it.
+/// Timeout for finding the existing certificate when reattaching to a server.
 const RECALL: Duration = Duration::from_millis(200);
 
-/// What is known of it.
+/// Cached TLS state of the member.
 #[derive(Default)]
 pub(super) struct Watch {
-    /// Whether these programs can encrypt, once they were asked.
+    /// Whether PostgreSQL was built with TLS, once known.
     built_in: Option<bool>,
-    /// The certificate that the server is to use.
+    /// Certificate files that the server should use.
     files: Option<tls::Files>,
     looked: Option<Instant>,
 }
 
 impl Watch {
-    /// What the server is to encrypt with, where that is for us to say.
+    /// Returns the server's certificate files, if Quorate manages TLS.
     pub(super) fn files(&self) -> Option<tls::Files> {
         self.files.clone()
     }
 }
 
 impl PgDatabase {
-    /// Takes note of whether members talk to each other only encrypted.
+    /// Records whether connections between members require TLS.
     pub(super) fn note_encryption(&self, spec: &ClusterSpec) {
         self.encrypts_only.store(spec.encryption_required, Ordering::Relaxed);
     }
 
-    /// Whether members talk to each other only encrypted.
+    /// Returns whether connections between members require TLS.
     pub(super) fn encrypts_only(&self) -> bool {
         self.encrypts_only.load(Ordering::Relaxed)
     }
 
-    /// Makes sure that the certificate is there, before the server's settings name it. What fails is said,
-    /// and the server does not encrypt: no member stays down for that.
+    /// Ensures that the certificate exists before the settings refer to it. A failure is logged and
+    /// the server runs without TLS: it never keeps a member down.
     pub(super) async fn prepare_encryption(&self) {
         if lock(&self.memory).encryption.looked.is_some_and(|at| at.elapsed() < LOOK_EVERY) {
             return;
@@ -63,14 +64,14 @@ impl PgDatabase {
         watch.looked = Some(Instant::now());
         match found {
             Ok(Ok(files)) => watch.files = files,
-            // It goes on as it was.
+            // Keep the previous state.
             Ok(Err(error)) => warn!(%error, "the certificate of this member was not looked after"),
             Err(_) => warn!("the certificate of this member is not found in time"),
         }
     }
 
-    /// Where the server that was taken over has a certificate, the first settings that are written are to
-    /// have it as well. Nothing more is done here: its lease is to be renewed.
+    /// Picks up a reattached server's existing certificate, so that the first settings written
+    /// include it. Does nothing more, because the lease must be renewed soon.
     pub(super) async fn recall_encryption(&self) {
         let files = tls::Files::within(&self.settings.state_dir);
         let certificate = files.certificate.clone();
@@ -81,7 +82,8 @@ impl PgDatabase {
         }
     }
 
-    /// Whether PostgreSQL was built with TLS. Where that is not so, it does not start with our settings.
+    /// Checks whether PostgreSQL was built with TLS. If not, it would fail to start with the TLS
+    /// settings.
     async fn can_encrypt(&self) -> Result<bool> {
         let known = lock(&self.memory).encryption.built_in;
         if let Some(known) = known {
@@ -107,7 +109,7 @@ impl PgDatabase {
             for name in ["postgresql.base.conf", manual_edits::SYSTEM_FILE] {
                 let text = files::read_if_exists(&pgdata.join(name))?.unwrap_or_default();
                 if tls::names_operators(&String::from_utf8_lossy(&text)) {
-                    // That it lies there says that it is used.
+                    // Remove the certificate, because its presence means that it is in use.
                     return at.remove().map(|()| None);
                 }
             }
@@ -115,7 +117,7 @@ impl PgDatabase {
         };
         let written = blocking(look).await?.map_err(error::file)?;
         if written == Some(true) {
-            // It takes another certificate at a reload.
+            // PostgreSQL loads a new certificate on reload.
             lock(&self.memory).life.reload_due = true;
         }
         Ok(written.map(|_| files))

@@ -1,6 +1,6 @@
-//! From the errors of PostgreSQL's tools and of the guard to those of the driver.
+//! Converts errors of PostgreSQL's tools and of the guard to driver errors.
 //!
-//! Owns the judgement which of them means "ask again", which "unknown", and which "no".
+//! Each error is classified as retryable, as an unknown outcome, or as a definite failure.
 
 use std::time::Duration;
 
@@ -12,12 +12,12 @@ use quorate_postgres::{
 
 pub(super) type Result<T> = std::result::Result<T, Error>;
 
-/// A step that did not end: whether it was done is not known.
+/// Builds the error for a step that timed out, whose outcome is unknown.
 pub(super) fn timed_out(what: impl Into<String>, after: Duration) -> Error {
     Error::TimedOut { what: what.into(), seconds: after.as_secs_f64().ceil() as u64 }
 }
 
-/// What a statement's error means for a step that can simply be taken again.
+/// Converts a SQL error for a step that is safe to retry.
 pub(super) fn sql(error: connect::Error) -> Error {
     match error {
         connect::Error::CannotConnectNow(_)

@@ -1,4 +1,4 @@
-//! The ordered stop of PostgreSQL. The order of the steps is in `crate::agent::steps`.
+//! Clean shutdown of PostgreSQL. `crate::agent::steps` defines the order of the steps.
 
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -30,7 +30,7 @@ impl PgDatabase {
         let mut server = Server::of(&mut session, self);
         let stopped = stop::hand_over::<BootRuntime, _, _>(self, &mut server, target, asked).await;
         if stopped.is_err() {
-            // The primary may go on.
+            // The primary may keep running.
             self.worker.put(session);
         }
         stopped
@@ -79,7 +79,7 @@ impl Postmaster for PgDatabase {
 
     async fn is_shut_down(&self) -> Result<bool> {
         let pgdata = self.settings.layout.pgdata.clone();
-        // Unreadable is not "done": then the longer bound counts.
+        // An unreadable control file does not count as shut down, so the longer timeout applies.
         Ok(blocking(move || controldata::is_shut_down(&pgdata)).await?.unwrap_or(false))
     }
 

@@ -1,7 +1,7 @@
-//! Whether the server does its work: the questions, and what the processes do that have to answer.
+//! Health probes of the server, and the activity of the processes that must answer them.
 //!
-//! Owns the connections that are kept open for that, one for each question, so that none waits for
-//! another's answer. What follows from answers is `domain::health`.
+//! Each probe has its own connection, so none waits for another. `domain::health` evaluates the
+//! results.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -17,12 +17,12 @@ use quorate_types::BootTime;
 
 use crate::{Held, PgDatabase, lock};
 
-/// How often is asked when the last checkpoint was.
+/// Interval between checks for an overdue checkpoint.
 const CHECKPOINT_ASK_EVERY: Duration = Duration::from_secs(30);
-/// How long one of the small questions may take that go with another.
+/// Timeout of the small queries that accompany a probe.
 const BESIDE: Duration = Duration::from_secs(2);
 
-/// What is kept open and remembered of one life of the server.
+/// Probe connections and cached state for one run of the server.
 #[derive(Default)]
 pub(super) struct Probes {
     held: Held,
@@ -32,27 +32,27 @@ pub(super) struct Probes {
 
 #[derive(Default)]
 struct Memory {
-    /// The postmaster's number on this host.
+    /// Host PID of the postmaster.
     postmaster: Option<i32>,
-    /// Numbers within the namespace.
+    /// PIDs inside the PID namespace.
     held: Option<i32>,
     writer: Option<i32>,
     checkpointer: Option<i32>,
-    /// From numbers within the namespace to those on this host.
+    /// Maps namespace PIDs to host PIDs.
     host: BTreeMap<i32, i32>,
-    /// Where the WAL is; `None` inside where that is no single device.
+    /// Block device of the WAL; `Some(None)` if it is not on a single device.
     device: Option<Option<Device>>,
     overdue: bool,
     overdue_asked: Option<Instant>,
 }
 
 impl Probes {
-    /// A session that is open, whichever it is.
+    /// Takes any probe session that is open.
     pub(super) fn take_open(&self) -> Option<Session> {
         self.held.take_open().or_else(|| self.writer.take_open())
     }
 
-    /// Forgets a life that is over.
+    /// Closes the sessions and clears the state of a server that has exited.
     pub(super) fn forget(&self) {
         self.held.close();
         self.writer.close();
@@ -78,12 +78,13 @@ impl PgDatabase {
 
     async fn ask_held(&self, patience: Duration) -> Answer {
         let probes = &self.probes;
-        // What can be done to one of our roles does not end this one with the others.
+        // Log in by password, so that a change to one internal role does not break this session
+        // along with the others.
         let mut session =
             probes.held.take(|| Target { access: self.access.by_password(), ..self.target() });
         let mut asked = held(&mut session, probes, patience).await;
         if matches!(asked, Err(Error::Lost(_))) {
-            // A connection that was ended, by whomever, says nothing of the server.
+            // A terminated connection says nothing about the server's health.
             asked = held(&mut session, probes, patience).await;
         }
         let answer = match asked {
@@ -91,7 +92,7 @@ impl PgDatabase {
             Err(e) => return answer(e.into()),
         };
         if lock(&probes.memory).checkpointer.is_none() {
-            // Where it is not known, nothing is said of it.
+            // If its PID stays unknown, the checkpointer is not evaluated.
             if let Ok(pid) = probe::checkpointer(&mut session, BESIDE).await {
                 lock(&probes.memory).checkpointer = Some(pid);
             }
@@ -105,7 +106,7 @@ impl PgDatabase {
         self.find_device().await;
         let mut session = probes.writer.take(|| self.target());
         if !session.is_open() {
-            // Who will have to write is to be known before it hangs.
+            // Get the writer's PID before it can hang.
             match probe::backend(&mut session, patience).await {
                 Ok(pid) => lock(&probes.memory).writer = Some(pid),
                 Err(e) => return answer(e.into()),
@@ -129,7 +130,8 @@ impl PgDatabase {
         Answer::Ok { flushed: None }
     }
 
-    /// Once, and while all is well: it can wait for the disk.
+    /// Finds the WAL device once, while the server is healthy, because the lookup can block on the
+    /// disk.
     async fn find_device(&self) {
         if lock(&self.probes.memory).device.is_none() {
             let wal = self.settings.layout.wal_dir();
@@ -139,7 +141,7 @@ impl PgDatabase {
         }
     }
 
-    /// The postmaster's number on this host, from the guard, which holds it by its descriptor.
+    /// Returns the postmaster's host PID from the guard, which holds a descriptor of the process.
     pub(super) async fn postmaster_pid(&self) -> Option<i32> {
         let known = lock(&self.probes.memory).postmaster;
         if known.is_some() {
@@ -177,13 +179,13 @@ impl PgDatabase {
         }
     }
 
-    /// What a checkpoint needs, at one time: two equal ones mean that nothing was done in between.
+    /// Samples checkpoint progress. Two equal samples mean that no work was done in between.
     pub(super) async fn see_checkpoint(&self) -> Sight {
         let device = lock(&self.probes.memory).device.flatten();
         Sight { activity: self.checkpointer().await.0, writes: device.and_then(Device::writes) }
     }
 
-    /// What the child of the postmaster does that has this number in the namespace.
+    /// Returns the activity of the postmaster's child with this namespace PID.
     fn see_inner(&self, postmaster: i32, inner: Option<i32>) -> Activity {
         let Some(inner) = inner else { return Activity::Unknown };
         let known = lock(&self.probes.memory).host.get(&inner).copied();
@@ -208,14 +210,14 @@ impl PgDatabase {
     }
 }
 
-/// Asks on the held connection, and notes whose backend it has.
+/// Probes the persistent connection, and records the PID of its backend.
 async fn held(
     session: &mut Session,
     probes: &Probes,
     patience: Duration,
 ) -> std::result::Result<Answer, Error> {
     if !session.is_open() {
-        // Until it is open the postmaster is who has to do something.
+        // Until the connection is open, the postmaster is the process that must make progress.
         lock(&probes.memory).held = None;
         let pid = probe::backend(session, patience).await?;
         lock(&probes.memory).held = Some(pid);
@@ -228,14 +230,15 @@ fn answer(outcome: Outcome) -> Answer {
     match outcome {
         Outcome::Ok => Answer::Ok { flushed: None },
         Outcome::TimedOut => Answer::TimedOut,
-        // A server that is full is alive; that is for the new connection to tell.
+        // A server without free connections is alive. The new-connection probe reports that
+        // condition.
         Outcome::TooManyConnections => Answer::Refused("there is no free connection".to_owned()),
         Outcome::Refused(why) => Answer::Refused(why),
         Outcome::Barred(why) => Answer::Barred(why),
     }
 }
 
-/// What the postmaster has started since `at`.
+/// Returns the activity of the processes that the postmaster has started since `at`.
 fn newborns(postmaster: i32, at: BootTime) -> Vec<Activity> {
     let at = activity::ticks(at);
     let children = activity::children(postmaster).unwrap_or_default();

@@ -1,7 +1,7 @@
-//! Hooks as programs of this machine.
+//! Runs hooks as programs on this host, with their arguments, environment and password file.
 //!
-//! Owns their arguments, their environment, and their password file. They are started on a thread
-//! of their own: not even a file system that hangs holds up a thread that leases need.
+//! Hooks are started on a separate thread, so that even a hung file system cannot block a thread
+//! that leases need.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,12 +15,12 @@ use tracing::{info, warn};
 
 use crate::settings::{SUPERUSER, Settings};
 
-/// So many bytes at the end of what a hook prints are logged.
+/// Maximum number of trailing bytes of a hook's output that are logged.
 const LOGGED_BYTES_MAX: usize = 2000;
-/// How much longer than its own time a run may take until it is left alone.
+/// Time beyond a hook's timeout after which the agent stops waiting for it.
 const GRACE: Duration = Duration::from_secs(2);
 
-/// The hooks of a member.
+/// The hook programs of a member.
 #[derive(Debug)]
 pub(super) struct Programs {
     hooks: quorate_config::Hooks,
@@ -29,14 +29,15 @@ pub(super) struct Programs {
 }
 
 impl Programs {
-    /// The hooks that `settings` name, run as `postgres` where they name no other user.
+    /// Creates the hooks named in `settings`. They run as `postgres` unless another user is
+    /// configured.
     pub(super) fn new(settings: &Settings, postgres: &OsUser) -> Result<Arc<Self>, Error> {
         let hooks = settings.hooks.clone();
         let user = match hooks.run_as.as_deref() {
             None => postgres.clone(),
             Some(name) => {
                 let current = OsUser::current()?;
-                // Also root, where it is asked for: to move an address takes it.
+                // Root is allowed if configured explicitly: moving an IP address requires it.
                 if current.name() == name { current } else { OsUser::resolve(Some(name))? }
             }
         };
@@ -58,7 +59,7 @@ impl Programs {
         })
     }
 
-    /// The command of a call, and the password file that it needs.
+    /// Builds the command for a hook call, and returns the password file that it needs.
     fn command(&self, path: &Path, call: Call) -> (Command, Option<PathBuf>) {
         let (cluster, member) = (self.settings.cluster.as_str(), self.settings.member.as_str());
         let mut command = Command::new(path, &self.user, self.limit(call.hook()))
@@ -95,7 +96,7 @@ impl Programs {
     }
 }
 
-/// A value of a connection string (PostgreSQL manual, section 34.1.1).
+/// Quotes a connection string value (PostgreSQL manual, section 34.1.1).
 fn quoted(path: &Path) -> String {
     let text = path.to_string_lossy().replace('\\', "\\\\").replace('\'', "\\'");
     format!("'{text}'")
@@ -119,7 +120,7 @@ impl Hooks for Programs {
         let (credentials, user) = (self.settings.keyring.logins.now(), self.user.clone());
         Box::pin(async move {
             info!(hook = call.hook().name(), path = %path.display(), "{call} begins");
-            // Dropped with this future: then the program is killed, whoever waits for it.
+            // Dropping this future drops the sender, which kills the program.
             let (_wanted, unwanted) = oneshot::channel::<()>();
             let runtime = tokio::runtime::Handle::current();
             let run = tokio::task::spawn_blocking(move || {
@@ -129,14 +130,15 @@ impl Hooks for Programs {
                 }
                 let outcome = runtime.block_on(async {
                     tokio::select! {
-                        // Asked first: when the daemon ends, its timers end before this thread.
+                        // Polled first: at daemon shutdown, the timers stop before this thread
+                        // does.
                         biased;
                         _ = unwanted => Err("it was left".to_owned()),
                         outcome = command.run() => judge(call, outcome),
                     }
                 });
                 if let Some(passfile) = &passfile {
-                    // It may be gone already.
+                    // The file may already have been removed.
                     let _ = std::fs::remove_file(passfile);
                 }
                 outcome
@@ -150,7 +152,8 @@ impl Hooks for Programs {
     }
 }
 
-/// What everybody may know of how it ended. What it printed goes to the log of this node alone.
+/// Converts a hook's outcome to a result that is safe to show to anyone. Its output goes only to
+/// this node's log.
 fn judge(call: Call, outcome: Result<Output, Error>) -> Result<(), String> {
     match outcome {
         Ok(output) => {

@@ -1,12 +1,14 @@
-//! Walsenders that call themselves a synchronous standby and are none.
+//! Detects and terminates walsenders whose clients impersonate a synchronous standby.
 //!
-//! Owns the judgement. PostgreSQL counts a confirmation by `application_name` alone, which every
-//! client chooses (PostgreSQL manual, section 27.2.8.3). A member holds its slot: it takes it
-//! before it is sent the first byte. So who streams under a member's name without its slot is a
-//! stranger, whose word would release commits that no member has. With private names that is only who
-//! has read them there; a stranger under a member's own name counts for nothing, and is left alone.
+//! PostgreSQL counts acknowledgments by `application_name` alone, which any client can choose
+//! (PostgreSQL manual, section 27.2.8.3). A real member acquires its slot before it is sent the
+//! first byte. A client that streams under a member's name without that slot is therefore an
+//! impostor, and could release commits that no member has. With private names, that requires having
+//! read the name from the setting. A client that uses a member's public name then does not count,
+//! and is left alone.
 //!
-//! A clone of a member has both its name and its slot. Only the leader can detect that: see `domain::impostor`.
+//! A clone of a member has both its name and its slot. Only the leader can detect that: see
+//! `domain::impostor`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -19,20 +21,20 @@ use quorate_types::MemberName;
 
 use crate::{PgDatabase, lock};
 
-/// How long after its last connection was ended a stranger is spoken of.
+/// How long the alarm stays raised after an impostor's last connection was terminated.
 const REMEMBERED: Duration = Duration::from_secs(60);
 
-/// A younger walsender may serve the member itself, which the leader has not heard yet.
+/// A younger walsender may serve the real member, which has not reported to the leader yet.
 const CLONE_AGE_MIN: Duration = Duration::from_secs(4);
 
-/// What is known of strangers.
+/// Suspected and terminated impostors.
 #[derive(Debug, Default)]
 pub(super) struct Watch {
-    /// The walsenders that were seen in the last round.
+    /// PIDs of the walsenders suspected in the last round.
     suspects: BTreeSet<i32>,
     /// The members in whose name another server streams, according to the leader.
     pub impersonated: BTreeSet<MemberName>,
-    /// By the name that they gave: when one was last ended, how many were, and from where it came.
+    /// Terminated impostors, by the name that they used.
     ended: BTreeMap<String, Ended>,
 }
 
@@ -45,13 +47,13 @@ struct Ended {
     cloned: bool,
 }
 
-/// The walsenders that stream under a name which the setting lists, and do not hold the slot of
-/// the member of that name: process and name.
+/// Returns the PID and name of each walsender that streams under a name in
+/// `synchronous_standby_names` without holding that member's slot.
 fn suspects(status: &PrimaryStatus, names: &Names) -> BTreeMap<i32, String> {
     let mut found = BTreeMap::new();
     for walsender in &status.walsenders {
         let streams = matches!(walsender.state.as_str(), "streaming" | "catchup");
-        // PostgreSQL compares without case.
+        // PostgreSQL compares names case-insensitively.
         let name = names::listed(&status.synchronous_standby_names)
             .find(|n| n.eq_ignore_ascii_case(&walsender.application_name));
         if let Some(name) = name.filter(|_| streams && names.served(walsender).is_none()) {
@@ -62,8 +64,8 @@ fn suspects(status: &PrimaryStatus, names: &Names) -> BTreeMap<i32, String> {
 }
 
 impl PgDatabase {
-    /// Ends the walsenders that were found to be strangers twice in a row: slots and walsenders
-    /// are not looked at in one moment. What fails is done in the next round.
+    /// Terminates walsenders that were suspected twice in a row, because slots and walsenders are
+    /// not read atomically. Failures are retried in the next round.
     pub(super) async fn end_impostors(&self, session: &mut Session, status: &PrimaryStatus) {
         let names = &self.settings.keyring.names;
         let mut found = suspects(status, names);
@@ -116,13 +118,13 @@ impl PgDatabase {
             (entry.client, entry.cloned) = (client, cloned);
             entry.count > 1
         };
-        // One that comes back all the time would fill the history.
+        // An impostor that keeps reconnecting would flood the event history.
         if !told {
             self.note(NoticeCode::ImpostorEnded, text);
         }
     }
 
-    /// Alarms of the strangers that were there lately.
+    /// Returns alarms for recently terminated impostors.
     pub(super) fn impostor_alarms(&self) -> Vec<Alarm> {
         let ended = &mut lock(&self.memory).life.impostors.ended;
         ended.retain(|_, e| e.last.elapsed() < REMEMBERED);
@@ -139,7 +141,7 @@ impl PgDatabase {
                      which is a member's, and was cut off {count} times: give it another name"
                 ),
             };
-            // The member's own name, without what makes it private.
+            // Use the member's name without the private suffix.
             Alarm::about(AlarmCode::Impostor, name.split('.').next().unwrap_or_default(), text)
         };
         ended.iter().map(alarm).collect()
@@ -195,7 +197,7 @@ mod tests {
                 walsender(2, "c-1", Some("quorate_c_1"), "catchup"),
                 walsender(3, "B", None, "streaming"),
                 walsender(4, "c-1", Some("quorate_b"), "streaming"),
-                // Not yet, or no longer, or nobody's name.
+                // Not streaming yet or any more, or not a listed name.
                 walsender(5, "b", None, "startup"),
                 walsender(6, "quorate copy", None, "streaming"),
                 walsender(7, "d", None, "streaming"),
@@ -206,7 +208,7 @@ mod tests {
         let found = suspects(&status, &names);
         let found: Vec<_> = found.iter().map(|(pid, name)| (*pid, name.as_str())).collect();
         assert_eq!(found, [(3, "b"), (4, "c-1"), (8, "b")]);
-        // Where private names are waited for, a member's own is anybody's.
+        // With private names in the setting, any client may use a member's public name.
         let private = names.of(&MemberName::new("b").unwrap(), true);
         let status = PrimaryStatus {
             synchronous_standby_names: format!("ANY 1 (\"{private}\")"),

@@ -1,9 +1,8 @@
-//! What of a member is made of the secret that the nodes share, and changes with it while it runs: the
-//! passwords of our roles, the names of standbys, the certificate of the server.
+//! Credentials derived from the shared node secret: internal role passwords, private standby names
+//! and the server certificate. They change at run time when the secret is rotated.
 //!
-//! The open primary gives the roles their new passwords. Another member hears of the new secret at its
-//! own time, so it keeps the passwords from before beside the new ones, and goes on with those that let
-//! it in.
+//! The writable primary sets the new role passwords. Other members learn of the new secret at
+//! different times, so each keeps both the old and the new passwords and uses whichever set works.
 
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
@@ -21,24 +20,24 @@ use tracing::info;
 use crate::error::{self, Result};
 use crate::{PgDatabase, blocking};
 
-/// How long a login on this machine may take.
+/// Timeout of a local login.
 const LOGIN: Duration = Duration::from_secs(2);
-/// What a server says to a wrong password.
+/// SQLSTATE `invalid_password`.
 const WRONG_PASSWORD: &str = "28P01";
 
-/// The passwords of our roles. Clones share them.
+/// Passwords of the internal roles. Clones share the state.
 #[derive(Debug, Clone)]
 pub struct Logins(Arc<RwLock<Known>>);
 
 #[derive(Debug)]
 struct Known {
-    /// Those that are used.
+    /// Passwords in use.
     now: Arc<Credentials>,
-    /// Those of the secret in force.
+    /// Passwords derived from the current secret.
     wanted: Arc<Credentials>,
-    /// Those of the secret before.
+    /// Passwords derived from the previous secret.
     former: Option<Arc<Credentials>>,
-    /// Whether this member has led, and given the roles those of the secret in force.
+    /// Whether this member, as primary, has set the passwords of the current secret.
     settled: bool,
 }
 
@@ -48,7 +47,7 @@ impl Logins {
         Self(Arc::new(RwLock::new(Known { wanted: now.clone(), now, former: None, settled: true })))
     }
 
-    /// Those that are used now.
+    /// Returns the passwords in use.
     pub fn now(&self) -> Arc<Credentials> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).now.clone()
     }
@@ -64,30 +63,30 @@ impl Logins {
         }
     }
 
-    /// Those of the secret in force. A primary goes by them: its roles are to have them.
+    /// Returns the passwords of the current secret, which a primary must set on its roles.
     pub(super) fn wanted(&self) -> Arc<Credentials> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).wanted.clone()
     }
 
-    /// Those of the secret before, while the roles of a primary may still have them.
+    /// Returns the passwords of the previous secret while a primary's roles may still have them.
     fn unsettled(&self) -> Option<Arc<Credentials>> {
         let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
         known.former.clone().filter(|_| !known.settled)
     }
 
-    /// The roles have those of the secret in force.
+    /// Records that the roles have the passwords of the current secret.
     fn settle(&self) {
         let mut known = self.0.write().unwrap_or_else(PoisonError::into_inner);
         (known.now, known.settled) = (known.wanted.clone(), true);
     }
 
-    /// Those of the secret in force, where others are used.
+    /// Returns the passwords of the current secret if they are not in use yet.
     fn pending(&self) -> Option<Arc<Credentials>> {
         let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
         (!Arc::ptr_eq(&known.now, &known.wanted)).then(|| known.wanted.clone())
     }
 
-    /// Goes on with the others; `false` where there are none.
+    /// Switches to the other set of passwords. Returns `false` if there is none.
     fn swap(&self) -> bool {
         let mut known = self.0.write().unwrap_or_else(PoisonError::into_inner);
         let other = match Arc::ptr_eq(&known.now, &known.wanted) {
@@ -100,12 +99,13 @@ impl Logins {
     }
 }
 
-/// All of it. Clones share it, so that whoever learns of another secret can tell the member.
+/// All credentials derived from the node secret. Clones share the state, so a new secret can be
+/// passed to a running member.
 #[derive(Debug, Clone)]
 pub struct Keyring {
-    /// The passwords of our roles.
+    /// Passwords of the internal roles.
     pub logins: Logins,
-    /// Under which names members stream.
+    /// Names under which members stream.
     pub names: Names,
     certificate: Arc<RwLock<Option<Arc<Certificate>>>>,
 }
@@ -115,7 +115,7 @@ impl Keyring {
         Self { logins: Logins::new(credentials), names, certificate: Arc::default() }
     }
 
-    /// From now on it is this. Without a certificate the server does not encrypt by itself.
+    /// Replaces the credentials. Without a certificate, TLS is not enabled automatically.
     pub fn change(
         &self,
         (credentials, former): (Credentials, Option<Credentials>),
@@ -128,19 +128,17 @@ impl Keyring {
             certificate.map(Arc::new);
     }
 
-    /// The certificate of the server.
     pub(super) fn certificate(&self) -> Option<Arc<Certificate>> {
         self.certificate.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
-/// Whether this is what a server says whose role has another password.
 fn is_wrong_password(error: &connect::Error) -> bool {
     matches!(error, connect::Error::Server { code, .. } if code == WRONG_PASSWORD)
 }
 
 impl PgDatabase {
-    /// Writes the files from which PostgreSQL's programs and the operator have the passwords.
+    /// Writes the password files for PostgreSQL's programs and for the operator.
     pub(super) async fn write_passfiles(&self) -> Result<()> {
         let (settings, user) = (self.settings.clone(), self.user.clone());
         let owner = self.owner.clone();
@@ -152,14 +150,14 @@ impl PgDatabase {
         blocking(write).await?.map(drop).map_err(error::credentials)
     }
 
-    /// On the open primary: gives our roles the passwords of the secret in force.
+    /// On the writable primary, sets the internal roles' passwords to those of the current secret.
     pub(super) async fn renew_passwords(&self, session: &mut Session) -> Result<()> {
         let logins = &self.settings.keyring.logins;
         let (wanted, Some(former)) = (logins.wanted(), logins.unsettled()) else { return Ok(()) };
         let target = self.target();
         let renew = |login: &Login| logins::mend_password(login);
         let mut changes = vec![renew(&wanted.replication), renew(&wanted.rewind)];
-        // The superuser's is the operator's where he has changed it.
+        // Leave the superuser's password alone if the operator has changed it.
         if remote::try_login(&target, &former.superuser, LOGIN).await.is_ok() {
             changes.push(renew(&wanted.superuser));
         }
@@ -169,7 +167,7 @@ impl PgDatabase {
         self.write_passfiles().await
     }
 
-    /// On a standby: goes on with the passwords that its roles have, which are those of the primary.
+    /// On a standby, switches to the new passwords once they have been replicated from the primary.
     pub(super) async fn follow_passwords(&self) -> Result<()> {
         let logins = &self.settings.keyring.logins;
         let Some(wanted) = logins.pending() else { return Ok(()) };
@@ -180,7 +178,7 @@ impl PgDatabase {
         }
     }
 
-    /// Goes on with the other passwords, where there are any.
+    /// Switches to the other set of passwords. Returns `false` if there is none.
     async fn swap_passwords(&self) -> Result<bool> {
         let any = self.settings.keyring.logins.swap();
         if any {
@@ -189,8 +187,9 @@ impl PgDatabase {
         Ok(any)
     }
 
-    /// What another member has answered. Where it refuses the password that it was asked with, the next
-    /// question comes with the one of the other secret: that member has changed before this one, or after.
+    /// Converts the result of a query to another member. If the password was rejected, the next
+    /// query uses that of the other secret, because that member may rotate before or after this
+    /// one.
     pub(super) async fn heard<T>(
         &self,
         remote: &Remote,
@@ -198,7 +197,7 @@ impl PgDatabase {
     ) -> Result<T> {
         if let Err(error) = &answer
             && is_wrong_password(error)
-            // Two questions at once are refused alike.
+            // Switch only once if two concurrent queries are both rejected.
             && remote.login == self.settings.keyring.logins.now().rewind
             && self.swap_passwords().await?
         {
@@ -229,7 +228,7 @@ mod tests {
         assert_eq!(*logins.now(), credentials("a"));
         assert_eq!(*logins.unsettled().unwrap(), credentials("a"));
         assert_eq!(*logins.pending().unwrap(), credentials("b"));
-        // There and back: whoever was too early can go back.
+        // A member that switched too early can switch back.
         for wanted in ["b", "a", "b"] {
             assert!(logins.swap());
             assert_eq!(*logins.now(), credentials(wanted));

@@ -1,8 +1,8 @@
-//! What a backup leaves in the data directory of a primary that is lost.
+//! Cleans up the `backup_label` that an exclusive backup leaves on a crashed primary.
 //!
-//! Owns the one case of it. Up to PostgreSQL 14 an exclusive backup (manual of 14, section 26.3.3.2)
-//! puts its label into the data directory itself. Where the server is killed meanwhile, a start as a
-//! standby takes the directory for a copy, and waits for ever for the end of its backup.
+//! Up to PostgreSQL 14, an exclusive backup (PostgreSQL 14 manual, section 26.3.3.2) writes its
+//! label into the data directory. If the server is killed during the backup, a restart as a standby
+//! treats the directory as a base backup and waits forever for the end of that backup.
 
 use quorate_agent::driver::RunRole;
 use quorate_postgres::files;
@@ -16,9 +16,9 @@ use crate::{PgDatabase, blocking};
 const EXCLUSIVE_MAJOR_MAX: u32 = 14;
 
 impl PgDatabase {
-    /// Takes such a label away, as PostgreSQL does when it is shut down cleanly. To be called where
-    /// the tree of this guard has ended. Only then, and only of a primary, is it known whose label it
-    /// is: a copy needs its own, also one that the operator has put there since.
+    /// Renames a leftover label, as PostgreSQL does on a clean shutdown. Call this after the
+    /// guard's process tree has exited. Only then, and only for a primary, is the label's origin
+    /// known: a base backup needs its label, including one that the operator has put there since.
     pub(super) async fn put_label_away(&self, guard: &GuardId) -> Result<()> {
         if self.binaries.major() > EXCLUSIVE_MAJOR_MAX {
             return Ok(());

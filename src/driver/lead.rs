@@ -1,4 +1,4 @@
-//! Becoming and being a primary. The order of the steps is in `crate::agent::steps`.
+//! Promotion, barrier and opening for writes. `crate::agent::steps` defines the order of the steps.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::error::Result;
 use crate::server::{Beside, Server};
 use crate::{PgDatabase, STATEMENT, lock};
 
-/// How long the checkpoint after an activation may take.
+/// Timeout of the first checkpoint after activation.
 const CHECKPOINT: Duration = Duration::from_secs(300);
 
 impl PgDatabase {
@@ -68,14 +68,14 @@ impl PgDatabase {
         open::open_writes::<BootRuntime, _>(&beside, &mut server, epoch, sync).await?;
         self.worker.put(session);
         self.show_address(true);
-        // The slots of others that it had copied are its own now.
+        // The external slots that it mirrored are now the originals.
         lock(&self.memory).life.others.promoted();
         self.checkpoint_once();
         Ok(())
     }
 
-    /// The first checkpoint of a primary: a diverged member can judge by `pg_rewind` only after
-    /// it. Nobody waits for it, and it ends with the server.
+    /// Starts a primary's first checkpoint, which `pg_rewind` on a diverged member requires. It
+    /// runs in the background and ends with the server.
     pub(super) fn checkpoint_once(&self) {
         if std::mem::replace(&mut lock(&self.memory).life.checkpointed, true) {
             return;

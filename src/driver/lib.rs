@@ -1,40 +1,24 @@
-//! The driver of a real database: PostgreSQL under its guard.
+//! The driver for a real database: PostgreSQL under its guard.
 //!
-//! Owns [`PgDatabase`], the production implementation of [`Database`]: it strings the steps of
-//! `crate::postgres` and `crate::guard` together, and decides nothing. May import the domain, the
-//! configuration (`settings.rs` only), PostgreSQL, the guard and the clock.
+//! [`PgDatabase`] is the production implementation of [`Database`]. It combines the operations of
+//! the PostgreSQL and guard crates, and makes no decisions. Its submodules cover:
 //!
-//! ```text
-//!   settings  error           what it is told, what it tells
-//!   keyring  encryption       what of it is made of the nodes' secret; whether its server encrypts
-//!   places  record            directories and files beside the data directory
-//!   conf                      PostgreSQL's settings for what the member has to be
-//!   specification  catalogue  the operator's part of them, whether PostgreSQL takes it; what it knows
-//!   settings_trial              which part is tried, good, refused or dead
-//!   settings_check  settings_report  what the running server says to it; what is reported
-//!   blame                       whether machine, settings or data are why a server died
-//!   process                   guard and postmaster: start, reattach, kill, prove, stop
-//!   lead  hand_over  seal     changes of leadership, whose steps are in `agent::steps`
-//!   server                    the running server as those steps see it
-//!   replica  turn_back  copy  initdb, follow, and questions to the primary; rewind, copy
-//!   survey  disk_space        room on disks, and what is kept aside; whether a copy fits
-//!   observe  health           what it is, and whether it works
-//!   readiness                 failover readiness checks, replaced binaries
-//!   upkeep                    what changes slowly, looked after from time to time:
-//!   objects                   roles, databases and extensions that have to exist
-//!   logins                      whether all get in who have to for a failover
-//!   slots  impostor  repair     slots of the other members, strangers, settings by hand
-//!   others                      slots of others on a standby
-//!   next_start                  whether PostgreSQL would start again
-//!   system                      what ALTER SYSTEM has set on this member alone
-//!   address  link             the address that moves with the primary
-//!   hooks                     programs of the operator
-//!   label                     what an exclusive backup leaves
-//!   wal                         what is kept too long: by slots, or since it is not archived
-//!   archive  doubts           what a new primary owes to the operator's archive
-//! ```
+//! - the driver's settings and errors, credentials derived from the nodes' secret, and TLS;
+//! - the directories and files beside the data directory;
+//! - PostgreSQL's configuration for the member's role; the operator's parameters, their validation
+//!   and reporting, and the cause of a failed start;
+//! - the guard and the postmaster: start, reattach, kill, proof of exit, and shutdown;
+//! - promotion, switchover and sealing, whose steps are in `agent::steps`;
+//! - `initdb`, streaming from a primary, rewind and cloning;
+//! - disk usage, data set aside, and whether a clone fits;
+//! - status queries, health probes, failover readiness checks, and replaced binaries;
+//! - periodic maintenance: required roles, databases and extensions, the logins that a failover
+//!   needs, replication slots, impostors, manual changes of settings and `ALTER SYSTEM`, whether a
+//!   restart would succeed, and WAL that is retained too long;
+//! - the virtual IP, the operator's hooks, and a leftover `backup_label`;
+//! - WAL that a new primary must still pass to the operator's archive.
 
-// This module talks to the real machine only, so it may use tokio's tasks and timers directly.
+// This module never runs in the simulator, so it may use tokio's tasks and timers directly.
 #![allow(clippy::disallowed_methods)]
 
 mod address;
@@ -133,30 +117,31 @@ pub use settings::{
     Error as SettingsError, REPLICATION_USER, REWIND_USER, SUPERUSER, Settings, credentials,
 };
 
-/// How long a statement of ours may take where nothing else is said.
+/// Default timeout of the agent's own SQL statements.
 const STATEMENT: Duration = Duration::from_secs(2);
 
 /// A member's PostgreSQL, its data directory and its guard.
 pub struct PgDatabase {
     settings: places::Placed,
-    /// The user that PostgreSQL runs as.
+    /// The OS user that PostgreSQL runs as.
     user: OsUser,
-    /// Ourselves: the owner of what PostgreSQL must not change.
+    /// The agent's own OS user, which owns the files that PostgreSQL must not change.
     owner: OsUser,
     binaries: Binaries,
     tree: Arc<watch::Sender<Tree>>,
-    /// Whether the tree was told to end in order, and gets on with it.
+    /// Whether a clean shutdown was requested and is making progress.
     stopping: AtomicBool,
-    /// The guard that runs, if one does. Arming and killing need nothing but it.
+    /// The running guard, if any. Arming and killing need nothing else.
     guarded: Mutex<Option<Guarded>>,
     memory: Arc<Mutex<Memory>>,
-    /// How our own sessions get in.
+    /// How the agent's own sessions authenticate.
     access: Access,
-    /// The address that moves with the primary, where there is one.
+    /// The virtual IP that follows the primary, if one is configured.
     address: Option<address::Address>,
-    /// Whether members talk to each other only encrypted: see `encryption`.
+    /// Whether connections between members require TLS.
     encrypts_only: AtomicBool,
-    /// The order in which the member's record, and PostgreSQL's settings, are written.
+    /// This and the following sequencers keep writes to each file in order: the member's record,
+    /// its run state, PostgreSQL's settings, the archive record and the list of managed slots.
     record_turn: Arc<Turn>,
     run_turn: Arc<Turn>,
     settings_turn: Arc<Turn>,
@@ -170,99 +155,99 @@ pub struct PgDatabase {
     hooks: Arc<hooks::Programs>,
 }
 
-/// What is remembered between calls. None of it is needed for safety.
+/// State that the driver keeps between calls. None of it is needed for safety.
 #[derive(Default)]
 struct Memory {
     life: Life,
-    /// Bytes of a WAL segment; 0 where not read yet.
+    /// WAL segment size in bytes; 0 until it is read.
     segment_bytes: u64,
-    /// The operator's part of the settings, and what PostgreSQL says to it.
+    /// Validation state of the operator's parameters.
     trial: settings_trial::SettingsTrial,
-    /// What ALTER SYSTEM has set, and whether a server starts with it.
+    /// Settings made with `ALTER SYSTEM`, and whether a server starts with them.
     system: system::Trial,
-    /// Addresses to listen at that this machine did not have at the start.
+    /// Listen addresses that this host did not have when the server started.
     absent_addresses: Vec<String>,
-    /// Whether the last server that was started here never answered.
+    /// Whether the last server started by this agent never responded.
     never_answered: bool,
-    /// Settings that the start raises, on the command line: see `start::raise_to_floor`.
+    /// Settings that are raised on the command line at start: see `start::raise_to_floor`.
     raised: std::collections::BTreeMap<String, u64>,
-    /// The operator's archive.
+    /// State of the operator's WAL archive.
     archive: archive::Watch,
-    /// Roles, databases and extensions that have to exist.
+    /// State of the roles, databases and extensions that must exist.
     objects: objects::Watch,
-    /// When the addresses of all other members' hosts were looked up.
+    /// Time at which the host names of all other members were last resolved.
     addresses_at: Option<Instant>,
-    /// What was done, to be told with the next upkeep.
+    /// Notices to report with the next maintenance run.
     notices: VecDeque<(NoticeCode, String)>,
-    /// Whether the data was marked as foreign when its rewind was asked for.
+    /// Whether the data was marked as foreign when its rewind was requested.
     foreign: bool,
-    /// The rewind that only has to be done, and of which epoch.
+    /// A rewind that is prepared and only has to run, with its epoch.
     ready_to_turn: Option<(Epoch, rewind::Job, rewind::Ready)>,
-    /// Whether a rewind that nobody waited for has changed the data directory.
+    /// Whether a rewind whose caller stopped waiting has changed the data directory.
     turned: bool,
-    /// Whether the server encrypts, and with what.
+    /// Whether the server uses TLS, and with which certificate.
     encryption: encryption::Watch,
-    /// How long PostgreSQL's logs were when it was started.
+    /// Sizes of PostgreSQL's log files when the server was started.
     log_marks: survey::LogMarks,
-    /// When data was last copied from the backups.
+    /// Time at which data was last restored from the backups.
     from_backups: Option<Instant>,
-    /// What a copy of a primary was found to need of late.
+    /// Recent estimate of the disk space that a clone of the primary needs.
     copy_need: Option<disk_space::CopyNeed>,
 }
 
-/// What is remembered of one process tree. It ends with that, as a whole.
+/// Cached state of one PostgreSQL process tree. It is discarded as a whole when the tree exits.
 #[derive(Default)]
 struct Life {
-    /// With which setting the walsenders run.
+    /// The setting that the walsenders run with.
     walsenders: Walsenders,
-    /// Whether the first checkpoint of this tree as a primary was asked for.
+    /// Whether the first checkpoint after becoming primary was requested.
     checkpointed: bool,
-    /// The checkpoint that is written before an ordered stop.
+    /// The checkpoint that is written ahead of a clean shutdown.
     readying: Option<Readying>,
-    /// Whether it was started here.
+    /// Whether this agent started the server, rather than reattaching to it.
     started: bool,
-    /// What the running standby follows, and how that goes.
+    /// The running standby's upstream, and the progress of streaming from it.
     following: Option<Following>,
     /// Whether the server is known to have been sealed ever since its start.
     only_sealed: bool,
-    /// The settings of the running standby for when it has found its primary.
+    /// Configuration to install once the running standby has reached its primary.
     settled: Option<conf::Files>,
-    /// Whether the running server is known to take connections, and to be a primary.
+    /// Whether the running server is known to accept connections, and to be a primary.
     known: observe::Known,
-    /// What it last said of itself, for people.
+    /// Details that the server last reported about itself, for display.
     server: Server,
-    /// Whether the server starts, and gets on with it.
+    /// Whether the server is starting up and making progress.
     starting: starting::Watch,
-    /// What our files were last made from.
+    /// The input from which the managed configuration files were last written.
     installed: Option<conf::Files>,
-    /// When a reload was asked for last, on the server's clock; 0 for none in this life of it.
+    /// Time of the last reload request, by the server's clock; 0 if none since it started.
     reloaded_us: i64,
-    /// Whether files were written that the running server was not told to read yet.
+    /// Whether files were written that the running server has not been told to reload yet.
     reload_due: bool,
-    /// What the server was when it was taken over.
+    /// The server's role when this agent reattached to it.
     taken_over: Option<RunRole>,
-    /// Slots of the other members.
+    /// Replication slots of the other members.
     slots: quorate_agent::steps::slots::Watch,
     /// State of the readiness checks.
     readiness: readiness::Cache,
-    /// Slots of others.
+    /// Replication slots of other tools.
     others: others::Watch,
-    /// Whether PostgreSQL would start again.
+    /// State of the check whether PostgreSQL would restart successfully.
     next_start: next_start::Watch,
-    /// Who calls itself a member.
+    /// Detection of replication clients that use a member's name.
     impostors: impostor::Watch,
     /// Commits whose wait for synchronous standbys was interrupted.
     canceled_commits: canceled_commits::Watch,
     /// Logins that a failover needs.
     logins: logins::Watch,
-    /// Commits that were found to be weakened, and when that was looked for.
+    /// Findings of weakened commit durability, and the time of the last check.
     weakened: upkeep::Weakened,
     /// Unlogged tables, by database.
     unlogged: unlogged::Scans,
 }
 
 impl Memory {
-    /// Remembers what was done, for the next upkeep to tell.
+    /// Queues a notice for the next maintenance run to report.
     fn note(&mut self, code: NoticeCode, text: String) {
         self.notices.push_back((code, text));
         while self.notices.len() > NOTICES_MAX {
@@ -271,19 +256,19 @@ impl Memory {
     }
 }
 
-/// A place for a session that is kept open between calls. A call takes it out while it works, so
-/// that no lock is held meanwhile; one that is dropped midway drops its connection with it.
+/// Holds a session that stays open between calls. A call takes the session out while it works, so
+/// that no lock is held meanwhile. A call that is dropped midway drops the connection with it.
 #[derive(Default)]
 struct Held(Mutex<Option<Session>>);
 
-/// The time by which `crate::agent::steps` counts how long something lasts.
+/// Returns the monotonic time by which `crate::agent::steps` measures durations.
 fn awake() -> Awake {
     static BEGUN: LazyLock<Instant> = LazyLock::new(Instant::now);
     BEGUN.elapsed()
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Nothing is left half-changed by what runs under these locks.
+    // Code that runs under these locks never leaves data half-changed, so poisoning can be ignored.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -300,20 +285,20 @@ impl Held {
         *lock(&self.0) = None;
     }
 
-    /// Takes a session only where its connection is open.
+    /// Takes the session only if its connection is open.
     fn take_open(&self) -> Option<Session> {
         lock(&self.0).take_if(|session| session.is_open())
     }
 }
 
-/// Runs file operations, which can wait for the disk, where they hold up no task.
+/// Runs file operations, which can block on the disk, on a thread where they delay no task.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
     let done = tokio::task::spawn_blocking(work).await;
     done.map_err(|e| Error::Machine(format!("a file operation was not finished: {e}")))
 }
 
-/// Writes in the order in which they were asked for. A write that its caller has given up goes on
-/// in its thread: it must not land after a later one.
+/// Keeps file writes in the order of their requests. A write whose caller was canceled continues in
+/// its thread, and must not land after a later one.
 #[derive(Default)]
 struct Turn {
     newest: AtomicU64,
@@ -336,7 +321,8 @@ impl Turn {
 }
 
 impl PgDatabase {
-    /// Looks for the user and the programs, and makes the directories that the member remembers in.
+    /// Resolves the OS user and the PostgreSQL binaries, and creates the member's state
+    /// directories.
     ///
     /// # Errors
     /// [`Error::Machine`]: the user, a program or a directory is missing or not usable.
@@ -345,7 +331,7 @@ impl PgDatabase {
         let owner = OsUser::current().map_err(error::run)?;
         let configured = settings.bin_dir.clone();
         let pgdata = settings.layout.pgdata.clone();
-        // A newer version can be installed beside the one that made the data.
+        // A newer major version may be installed beside the one that created the data.
         let major = match configured {
             Some(_) => None,
             None => blocking(move || binaries::major_of(&pgdata)).await?,
@@ -379,8 +365,8 @@ impl PgDatabase {
             turning: turn_back::Turning::default(),
             hooks,
         };
-        // What is wrong with the places of its data is this member's trouble, and not its node's: it is
-        // said when they are used.
+        // A problem with the data directories concerns only this member, not the node. It is
+        // reported when they are used.
         database.prepare_own().await?;
         Ok(database)
     }
@@ -391,7 +377,7 @@ impl PgDatabase {
             port: self.settings.port,
             login: self.settings.keyring.logins.now().superuser.clone(),
             dbname: DATABASE.to_owned(),
-            // Which programs are used can change: the data decides.
+            // The binaries in use can change, depending on the version of the data.
             access: self.access.of(self.binaries.major()),
         }
     }
@@ -401,12 +387,12 @@ impl PgDatabase {
         lock(&self.memory).note(code, text);
     }
 
-    /// The session for changes. Put it back where what was asked of it has ended.
+    /// Takes the session used for changes. Put it back once its statement has completed.
     fn take_worker(&self) -> Session {
         self.worker.take(|| self.target())
     }
 
-    /// Forgets what was true of the process tree that is gone.
+    /// Discards the cached state of a process tree that has exited.
     fn forget_tree(&self) {
         for held in [&self.worker, &self.observer] {
             held.close();
@@ -419,7 +405,7 @@ impl PgDatabase {
     }
 }
 
-/// Each goes to the method of the same name, in the file of its job.
+/// Each method delegates to an inherent method in the submodule for its topic.
 impl Database for PgDatabase {
     async fn load_record(&self) -> Result<Option<MemberRecord>> {
         self.load_record().await
@@ -712,7 +698,8 @@ impl Database for PgDatabase {
     }
 
     async fn maintain(&self, upkeep_duty: &UpkeepDuty) -> Result<Upkeep> {
-        // Large, and seldom run: it is not to make every future around it as large.
+        // This future is large and rarely run. Boxing keeps it from enlarging the futures that
+        // contain it.
         Box::pin(self.maintain(upkeep_duty)).await
     }
 }

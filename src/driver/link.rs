@@ -1,8 +1,8 @@
-//! An address on an interface of this machine, that the kernel takes away by itself.
+//! Adds a self-expiring IP address to a network interface with netlink, and announces it with ARP.
 //!
-//! Owns the messages to the kernel (manual page rtnetlink(7)) and to the neighbours (RFC 5227). An address
-//! is given for some seconds only, and given again before they are over. So it goes without anybody's
-//! help: measured, the kernel is late by up to 0.35 s.
+//! See rtnetlink(7) and RFC 5227. The address has a lifetime of a few seconds and is refreshed
+//! before it expires, so the kernel removes it without any help. The kernel was measured to be up
+//! to 0.35 s late.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -18,7 +18,7 @@ use nix::sys::socket::{
 use nix::sys::time::{TimeVal, TimeValLike as _};
 use quorate_config::VirtualAddress;
 
-/// What the kernel is asked (linux/rtnetlink.h, linux/netlink.h).
+/// Netlink message types and flags (linux/rtnetlink.h, linux/netlink.h).
 const NEW_ADDRESS: u16 = 20;
 const REMOVE_ADDRESS: u16 = 21;
 const REQUEST: u16 = 0x01;
@@ -31,16 +31,16 @@ const ATTRIBUTE_ADDRESS: u16 = 1;
 const ATTRIBUTE_LOCAL: u16 = 2;
 const ATTRIBUTE_LIFETIME: u16 = 6;
 
-/// What is done with an address.
+/// Operations on a virtual IP and its interface.
 pub(super) struct Link<'a>(pub(super) &'a VirtualAddress);
 
 impl Link<'_> {
-    /// Gives it to this machine for so many seconds from now.
+    /// Adds or refreshes the address with a lifetime of `seconds`.
     pub(super) fn hold(&self, seconds: u32) -> io::Result<()> {
         self.ask(NEW_ADDRESS, CREATE | REPLACE, seconds)
     }
 
-    /// Takes it from this machine, if it has it.
+    /// Removes the address, if this host has it.
     pub(super) fn leave(&self) -> io::Result<()> {
         match self.ask(REMOVE_ADDRESS, 0, 0) {
             Err(error) if error.raw_os_error() == Some(Errno::EADDRNOTAVAIL as i32) => Ok(()),
@@ -60,7 +60,7 @@ impl Link<'_> {
         attribute(ATTRIBUTE_LOCAL, &self.0.address.octets());
         attribute(ATTRIBUTE_ADDRESS, &self.0.address.octets());
         if seconds > 0 {
-            // Preferred for, valid for, and two times that the kernel fills in.
+            // Preferred lifetime, valid lifetime, and two timestamps that the kernel fills in.
             let lifetime = [seconds, seconds, 0, 0].map(u32::to_ne_bytes).concat();
             attribute(ATTRIBUTE_LIFETIME, &lifetime);
         }
@@ -68,7 +68,7 @@ impl Link<'_> {
         let mut message = length.to_ne_bytes().to_vec();
         message.extend(kind.to_ne_bytes());
         message.extend((REQUEST | ACKNOWLEDGE | flags).to_ne_bytes());
-        // Its number, and whose it is: there is only one at a time.
+        // Sequence number and port ID are zero: there is only one request at a time.
         message.extend([0; 8]);
         message.extend(body);
         message
@@ -90,13 +90,13 @@ impl Link<'_> {
         answered(answer.get(..length).unwrap_or_default())
     }
 
-    /// Tells the neighbours that it is here now: until they hear it, they send to where it was.
+    /// Sends gratuitous ARP. Until neighbors receive it, they send packets to the previous host.
     pub(super) fn announce(&self) -> io::Result<()> {
         let own = |a: &nix::ifaddrs::InterfaceAddress| a.interface_name == self.0.interface;
         let links = getifaddrs()?.filter(own).filter_map(|a| a.address);
         let link = links.filter_map(|address| address.as_link_addr().copied()).next();
         let Some((link, from)) = link.and_then(|link| Some((link, link.addr()?))) else {
-            // One without neighbours, such as a tunnel.
+            // The interface has no neighbors, for example a tunnel.
             return Ok(());
         };
         let wire: OwnedFd =
@@ -107,7 +107,7 @@ impl Link<'_> {
         Ok(())
     }
 
-    /// Some take notice only of questions, some only of answers.
+    /// Sends one ARP frame. Some neighbors honor only requests, others only replies.
     fn tell(
         &self,
         wire: &OwnedFd,
@@ -121,11 +121,11 @@ impl Link<'_> {
     }
 }
 
-/// A frame of ARP to all: `address` is at `from`.
+/// Builds a broadcast ARP frame that maps `address` to the MAC address `from`.
 fn announcement(address: Ipv4Addr, from: [u8; 6], operation: u8) -> Vec<u8> {
     let mut frame = vec![0xff; 6];
     frame.extend(from);
-    // ARP; of Ethernet, for IPv4, with addresses of 6 and 4 bytes.
+    // EtherType ARP; hardware type Ethernet; protocol IPv4; address lengths 6 and 4.
     frame.extend([0x08, 0x06, 0, 1, 0x08, 0, 6, 4, 0, operation]);
     frame.extend(from);
     frame.extend(address.octets());
@@ -134,7 +134,7 @@ fn announcement(address: Ipv4Addr, from: [u8; 6], operation: u8) -> Vec<u8> {
     frame
 }
 
-/// What the kernel says to a request.
+/// Parses the kernel's acknowledgment of a request.
 fn answered(answer: &[u8]) -> io::Result<()> {
     let part = |at: usize, length: usize| answer.get(at..at + length);
     let kind = part(4, 2).and_then(|b| b.try_into().ok()).map(u16::from_ne_bytes);

@@ -1,9 +1,10 @@
-//! Whether everybody gets in who has to for a failover: we ourselves, standbys, rewinds and copies.
+//! Checks and repairs the logins that a failover needs: for the agent, standbys, rewinds and
+//! clones.
 //!
-//! Owns when that is looked at, on the open primary, from which all others have their roles. What is
-//! found wrong with a role of ours is put right at once, by a session that is still there; what is
-//! not ours to change, or does not help, is told by an alarm. Real logins are tried as well: they
-//! alone tell of a password.
+//! The checks run on the writable primary, from which all other members replicate their roles. A
+//! broken internal role is repaired at once through a session that is still open. Anything that
+//! Quorate must not change, or cannot fix, raises an alarm. Real logins are also attempted, because
+//! only they reveal a wrong password.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -21,29 +22,28 @@ use tracing::{info, warn};
 use crate::error::{self, Result};
 use crate::{Memory, PgDatabase, lock};
 
-/// How often logins are tried, and how often those that failed.
+/// Interval between login tests, and between retries after a failure.
 const TRY_EVERY: Duration = Duration::from_secs(60);
 const RETRY_EVERY: Duration = Duration::from_secs(10);
-/// How soon again where standbys are waited for.
+/// Interval between login tests while the primary waits for standbys.
 const AGAIN: Duration = Duration::from_secs(2);
-/// How long one may take.
 const LOGIN: Duration = Duration::from_secs(3);
-/// How long a database may take to be made.
+/// Timeout for creating the internal database.
 const MAKE: Duration = Duration::from_secs(60);
 
-/// What is known of the logins.
+/// State of the login tests.
 #[derive(Default)]
 pub(super) struct Watch {
-    /// When they were last tried, and with which passwords.
+    /// Time of the last test, and a fingerprint of the passwords at that time.
     tried: Option<(Instant, String)>,
-    /// Whether that is under way.
+    /// Whether a test is in progress.
     running: bool,
-    /// What is wrong with them.
+    /// Problems found by the last test.
     alarms: Vec<Alarm>,
 }
 
 impl PgDatabase {
-    /// Looks at all that can be taken away from our roles, and gives it back.
+    /// Checks the attributes and privileges of the internal roles, and restores missing ones.
     pub(super) async fn keep_logins(&self, session: &mut Session) -> Result<Vec<Alarm>> {
         let looked = logins::entrance(session).await.map_err(error::sql)?;
         let (entrance, others, here) = looked;
@@ -51,8 +51,8 @@ impl PgDatabase {
         let mut alarms = Vec::new();
         if entrance == Entrance::Open {
             if !here {
-                // It was not there when they began. Where they are, somebody may want to drop or to
-                // copy that database.
+                // The internal database did not exist when these sessions were opened. The user may
+                // want to drop or copy the database that they are connected to.
                 session.close();
                 self.observer.close();
                 self.probes.forget();
@@ -77,8 +77,8 @@ impl PgDatabase {
         Ok(alarms)
     }
 
-    /// On the way to being an open primary: gives standbys back what they need to get in, beside
-    /// everything else. Without them it would not be open, and nobody would look after it.
+    /// Repairs the standbys' login in the background while the primary is not writable yet. Without
+    /// standbys it would never become writable, so the regular check would never run.
     pub(super) fn let_standbys_in(&self) {
         let watch = &mut lock(&self.memory).life.logins;
         let early = watch.tried.as_ref().is_some_and(|(at, _)| at.elapsed() < AGAIN);
@@ -89,8 +89,8 @@ impl PgDatabase {
         }
     }
 
-    /// Where no new session is let in: gives our roles back what they need, by one that is still
-    /// open.
+    /// Repairs the internal roles through a session that is still open, when new sessions are
+    /// rejected.
     pub(super) async fn let_us_in(&self) {
         let Some(mut session) = self.observer.take_open().or_else(|| self.probes.take_open())
         else {
@@ -107,7 +107,7 @@ impl PgDatabase {
         let (target, memory) = (self.target(), self.memory.clone());
         let (credentials, major) = (self.settings.keyring.logins.wanted(), self.binaries.major());
         let member = self.settings.member.clone();
-        // Ends by its own bounds; a server that ends takes its connections with it.
+        // The task is bounded by its own timeouts, and its connections close when the server exits.
         tokio::spawn(async move {
             let mut alarms = Vec::new();
             match open(&target, &credentials, major, &memory).await {
@@ -131,7 +131,7 @@ impl PgDatabase {
     }
 }
 
-/// Gives our roles back what was taken from them. Returns what could not be done.
+/// Restores what the internal roles are missing. Returns alarms for the repairs that failed.
 async fn mend_roles(
     session: &mut Session,
     credentials: &Credentials,
@@ -166,8 +166,8 @@ fn refused(subject: &str, text: &str) -> Alarm {
     Alarm::about(AlarmCode::ObjectsMissing, format!("login {subject}"), text)
 }
 
-/// Opens the database that our roles log in to, where it is closed or gone, and gives them back what
-/// they need in it.
+/// Recreates or reopens the database that the internal roles connect to, and restores their
+/// privileges in it.
 async fn open(
     target: &Target,
     credentials: &Credentials,
@@ -179,7 +179,7 @@ async fn open(
     let (entrance, ..) = logins::entrance(&mut session).await?;
     for statement in logins::open_entrance(&entrance, credentials) {
         match session.query(&statement).await {
-            // duplicate_database: somebody else was faster.
+            // duplicate_database: it was created concurrently.
             Err(Error::Server { code, .. }) if code == "42P04" => {}
             done => drop(done?),
         }
@@ -192,12 +192,12 @@ async fn open(
         );
         lock(memory).note(NoticeCode::SettingsRepaired, text);
     }
-    // This session may be in another one.
+    // The first session may be connected to another database.
     let mut session = Session::new(target.within(DATABASE), LOGIN);
     mend_roles(&mut session, credentials, major, memory).await
 }
 
-/// Logs in as another member does. A password that is not ours is replaced by ours.
+/// Logs in as another member would. A wrong password is reset to the managed one.
 async fn try_login(
     target: &Target,
     credentials: &Credentials,
@@ -224,10 +224,11 @@ async fn try_login(
     attempt().await
 }
 
-/// What a login that failed means, if it means something.
+/// Converts a failed login to an alarm, unless the error is inconclusive.
 fn problem(login: &Login, member: &MemberName, what: &str, error: &Error) -> Option<Alarm> {
     let mend = match error {
-        // That the server is full is told elsewhere, and says nothing of this login.
+        // A server without free connections is reported elsewhere, and says nothing about this
+        // login.
         Error::TooManyConnections(why) if !why.contains("for ") => return None,
         Error::TooManyConnections(_) => {
             format!("ALTER DATABASE {DATABASE} CONNECTION LIMIT -1")
@@ -244,7 +245,7 @@ fn problem(login: &Login, member: &MemberName, what: &str, error: &Error) -> Opt
                 .to_owned()
         }
         Error::Server { .. } => "undo what was changed last for all roles or databases".to_owned(),
-        // Not known, or not now.
+        // Unknown or transient error.
         _ => return None,
     };
     let user = login.user();

@@ -1,7 +1,7 @@
-//! The slot of a member, where one has to be made.
+//! Creates a member's replication slot, evicting another slot if necessary.
 //!
-//! Owns who makes way for it. PostgreSQL has room for a fixed number of slots, and copies of those of
-//! others can fill it: without its members' slots a standby could not be promoted any more.
+//! PostgreSQL has a fixed number of slots, and mirrored external slots can use them all. A standby
+//! without slots for the other members could not be promoted.
 
 use std::collections::BTreeSet;
 
@@ -16,17 +16,17 @@ use crate::{PgDatabase, lock};
 /// SQLSTATE `configuration_limit_exceeded`: all slots are in use.
 const NO_SLOT_LEFT: &str = "53400";
 
-/// What a member's slot is needed for.
+/// Reason for creating a member's slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Need {
-    /// It should be there.
+    /// Routine maintenance.
     Upkeep,
-    /// Without it there is no primary.
+    /// The promotion cannot complete without it.
     Promotion,
 }
 
-/// The slot of others that makes way for a member's. A copy of the primary's is made again once there
-/// is room; whatever else is unused here goes only where there would be no primary otherwise.
+/// Chooses the external slot to drop for a member's slot. A mirrored slot is recreated once one is
+/// free. Any other unused slot is dropped only if the cluster would otherwise have no primary.
 fn makes_way<'a>(
     slots: &'a [SlotEntry],
     copies: &BTreeSet<String>,
@@ -36,12 +36,12 @@ fn makes_way<'a>(
         let copied = copies.contains(&s.name);
         !s.name.starts_with(PREFIX) && (copied || need == Need::Promotion)
     });
-    // One that has lost its WAL serves nobody.
+    // Prefer a slot that has lost its WAL, because it is useless.
     others.max_by_key(|s| (s.lost, copies.contains(&s.name)))
 }
 
 impl PgDatabase {
-    /// Makes the slot of a member where it is not there. Returns whether it was made.
+    /// Creates a member's slot if it does not exist. Returns whether it was created.
     pub(super) async fn make_member_slot(
         &self,
         session: &mut Session,

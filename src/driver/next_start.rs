@@ -1,9 +1,8 @@
-//! Whether PostgreSQL would start again, looked at while it runs.
+//! Checks, while PostgreSQL runs, that it would start again, and raises an alarm if not.
 //!
-//! Owns when that is looked at, and the alarm. A running server says nothing of a certificate that
-//! was replaced by a bad one, or of a library whose package was removed: it goes on with what it has
-//! loaded, and does not come back from its next stop. The look loads the libraries that a start
-//! preloads, in a process of its own; it is not taken where a start would run
+//! A running server does not notice a certificate that was replaced by a bad one, or a library
+//! whose package was removed. It keeps using what it has loaded, then fails at its next start. The
+//! check loads the preloaded libraries in a separate process. It is skipped if a start would run
 //! `ssl_passphrase_command`.
 
 use std::time::{Duration, Instant};
@@ -18,32 +17,33 @@ use crate::error::{self, Result};
 use crate::settings_trial::ServerSettings;
 use crate::{PgDatabase, blocking, lock};
 
-/// How often it is looked at where nothing was found.
+/// Interval between checks after a success.
 const LOOK_EVERY: Duration = Duration::from_secs(300);
-/// How often where something was: who mends it wants to see that.
+/// Interval between checks after a failure, so that the operator soon sees a fix take effect.
 const LOOK_AGAIN: Duration = Duration::from_secs(20);
-/// A server that has just been started has shown that it can.
+/// Delay before the first check. A server that has just started has shown that it can.
 const FIRST: Duration = Duration::from_secs(30);
 
-/// How long a look may take: less than is left of an upkeep, in which settings were tried as well.
+/// Timeout of a check. It is less than what remains of a maintenance round that also validated
+/// settings.
 const LIMIT: Duration = Duration::from_secs(3);
 
-/// How long the addresses to listen at may be looked for.
+/// Timeout for resolving the listen addresses.
 const RESOLVE: Duration = Duration::from_millis(500);
 
-/// What was found.
+/// Result of the last restart check.
 #[derive(Default)]
 pub(super) struct Watch {
-    /// With which part of the operator's, and when it was looked at, or that was first seen.
+    /// Current operator settings, and when they were last checked or first seen.
     looked: Option<(ServerSettings, Instant)>,
-    /// Whether it was looked at with that.
+    /// Whether a check has completed with those settings.
     known: bool,
-    /// What PostgreSQL would say.
+    /// Error that a start would fail with.
     said: Option<String>,
 }
 
 impl Watch {
-    /// Whether it is to be looked at now. Another part is given a moment to be settled.
+    /// Checks whether a restart check is due. Changed settings first get a short delay.
     fn is_due(&mut self, part: &ServerSettings, now: Instant) -> bool {
         let every = match (self.known, &self.said) {
             (false, _) => FIRST,
@@ -61,7 +61,7 @@ impl Watch {
 }
 
 impl PgDatabase {
-    /// The alarm that PostgreSQL would not start again.
+    /// Returns an alarm if PostgreSQL would not start again.
     pub(super) async fn next_start(&self, session: &mut Session) -> Result<Option<Alarm>> {
         let due = {
             let memory = &mut *lock(&self.memory);
@@ -72,7 +72,7 @@ impl PgDatabase {
         };
         if due {
             let layout = &self.settings.layout;
-            // A start would run it, and it can have effects, or ask a person.
+            // A start would run this command, which can have side effects or prompt the operator.
             let asks = session.setting("ssl_passphrase_command").await.map_err(error::sql)?;
             let work = dry_start::would_say(&self.binaries, &self.user, layout);
             let said = match asks.is_some_and(|command| !command.is_empty()) {
@@ -82,7 +82,7 @@ impl PgDatabase {
             let watch = &mut lock(&self.memory).life.next_start;
             match said {
                 Ok(said) => (watch.known, watch.said) = (true, said),
-                // What was found last holds, and it is tried again as seldom as ever.
+                // Keep the last result, and retry at the usual interval.
                 Err(error) => debug!(%error, "whether PostgreSQL would start again is not known"),
             }
             if let Some((_, at)) = &mut watch.looked {
@@ -94,18 +94,19 @@ impl PgDatabase {
 }
 
 impl PgDatabase {
-    /// Notes which addresses PostgreSQL cannot listen at from this start on.
+    /// Records the listen addresses that this host does not have at this start.
     pub(super) async fn note_addresses(&self) -> Result<()> {
         let list = self.settings.listen_addresses.clone();
         let look = blocking(move || quorate_config::absent_addresses(&list));
-        // Names can take long to resolve, and nothing but a word to the operator hangs on it.
+        // Name resolution can be slow, and only an alarm depends on it.
         let absent =
             tokio::time::timeout(RESOLVE, look).await.unwrap_or_else(|_| Ok(Vec::new()))?;
         lock(&self.memory).absent_addresses = absent;
         Ok(())
     }
 
-    /// The alarm that it does not listen everywhere: it looks for its addresses at a start only.
+    /// Returns an alarm if PostgreSQL is not listening on every configured address. It binds them
+    /// only at startup.
     pub(super) fn absent_addresses(&self) -> Option<Alarm> {
         let absent = lock(&self.memory).absent_addresses.join(", ");
         let text = format!(

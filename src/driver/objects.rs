@@ -1,9 +1,8 @@
-//! Roles, databases and extensions that have to exist: what is missing is made, nothing is dropped
-//! or changed.
+//! Creates the roles, databases and extensions in the cluster configuration. Nothing is dropped or
+//! altered.
 //!
-//! Owns the order and the statements. It runs beside everything else, one run at a time, on sessions
-//! of its own: making a database can take longer than the agent may wait. What could not be done is
-//! told by an alarm, and tried again.
+//! The work runs in the background, one run at a time and on separate sessions, because creating a
+//! database can take longer than the agent may block. Failures raise an alarm and are retried.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -20,36 +19,36 @@ use tracing::info;
 
 use crate::{PgDatabase, lock};
 
-/// Longest run of one statement. A database is a copy of a small one.
+/// Timeout of one statement. A new database is a copy of a small template.
 const STATEMENT: Duration = Duration::from_secs(60);
-/// How often it is looked whether all is still there, and how often what failed is tried again.
+/// Interval between checks that all objects exist, and between retries after a failure.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
 const RETRY_EVERY: Duration = Duration::from_secs(10);
-/// So many things that could not be done are told.
+/// Maximum number of failures that are reported.
 const PROBLEMS_MAX: usize = 8;
 
-/// What is known of the objects.
+/// State of the background object creation.
 #[derive(Default)]
 pub(super) struct Watch {
-    /// What was last looked for, with the members that an extension waits for, and when.
+    /// Input and start time of the last run.
     looked: Option<(Wanted, Instant)>,
-    /// Whether a run is under way.
+    /// Whether a run is in progress.
     running: bool,
-    /// What could not be done.
+    /// Failures of the last run.
     problems: Vec<String>,
 }
 
-/// What has to exist, and which extensions have to wait.
+/// Objects that must exist, and the extensions that have to wait.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Wanted {
     roles: Vec<RoleSpec>,
     databases: Vec<DatabaseSpec>,
-    /// Extensions whose library some members do not run with yet, with a sentence each.
+    /// Extensions whose library some members have not preloaded yet, each with a message.
     waiting: Vec<(String, String)>,
 }
 
 impl PgDatabase {
-    /// Has what is missing made, where it is time to look. Returns the alarm of the last run.
+    /// Starts a run that creates missing objects, if one is due. Returns the alarm of the last run.
     pub(super) fn keep_objects(&self, duty: &UpkeepDuty, own: &SettingsReport) -> Option<Alarm> {
         let wanted = Wanted {
             roles: duty.spec.roles.clone(),
@@ -81,7 +80,7 @@ impl PgDatabase {
 
     fn spawn_run(&self, wanted: Wanted) {
         let (target, memory) = (self.target(), self.memory.clone());
-        // Ends by its own bounds; a server that ends takes its connections with it.
+        // The task is bounded by its own timeouts, and its connections close when the server exits.
         tokio::spawn(async move {
             let mut problems = make(&target, &wanted).await;
             problems.truncate(PROBLEMS_MAX);
@@ -92,8 +91,8 @@ impl PgDatabase {
     }
 }
 
-/// Extensions of the specification whose library is to be loaded by every server, and is not yet:
-/// on a member without it, it would not work after a failover.
+/// Returns the configured extensions whose library is not yet preloaded on every member. They would
+/// stop working after a failover to such a member.
 fn waiting(duty: &UpkeepDuty, own: &SettingsReport) -> Vec<(String, String)> {
     let libraries = duty.spec.parameters.get("shared_preload_libraries");
     let wanted: BTreeSet<String> = libraries.into_iter().flat_map(|l| names(l)).collect();
@@ -129,7 +128,7 @@ async fn make(target: &Target, wanted: &Wanted) -> Vec<String> {
             problems.push(format!("role {}: {why}", role.name));
         }
     }
-    // All are made before any becomes a member of another.
+    // Create all roles before granting memberships.
     for role in &wanted.roles {
         if let Err(why) = make_memberships(&mut session, role).await {
             problems.push(format!("role {}: {why}", role.name));
@@ -159,8 +158,8 @@ async fn make(target: &Target, wanted: &Wanted) -> Vec<String> {
     problems
 }
 
-/// Bounds the statements on the server as well. What is made belongs to the superuser that the
-/// operator knows, as long as that is one.
+/// Sets a server-side statement timeout. Also switches to the operator's superuser, if it still is
+/// one, so that it owns the new objects.
 async fn begin(session: &mut Session, also: &str) -> Result<(), Error> {
     let (limit, owner) = (STATEMENT.as_millis(), literal(session.target().login.user()));
     let sql = format!(
@@ -170,7 +169,7 @@ async fn begin(session: &mut Session, also: &str) -> Result<(), Error> {
     session.query(&sql).await.map(drop)
 }
 
-/// A name as SQL takes it, whatever is in it.
+/// Quotes an arbitrary SQL identifier.
 fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('\0', "").replace('"', "\"\""))
 }
@@ -193,15 +192,15 @@ async fn make_role(session: &mut Session, role: &RoleSpec) -> Result<(), String>
     statement.push_str(if role.login { " LOGIN" } else { " NOLOGIN" });
     if let Some(path) = &role.password_file {
         let path = PathBuf::from(path);
-        // Read where it may wait for a disk. Only the verifier goes to PostgreSQL, whose log can
-        // hold the statement.
+        // Read on a blocking thread. Send only the verifier, because the statement can appear in
+        // the server log.
         let read = tokio::task::spawn_blocking(move || Password::load(&path)).await;
         let password = read.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
         statement.push_str(&format!(" PASSWORD {}", literal(&password.verifier())));
     }
     match session.query(&statement).await {
         Ok(_) => info!(role = %role.name, "a role was made"),
-        // duplicate_object: somebody else was faster.
+        // duplicate_object: it was created concurrently.
         Err(Error::Server { code, .. }) if code == "42710" => {}
         Err(Error::Server { message, .. }) => return Err(message),
         Err(e) => return Err(e.to_string()),
@@ -235,7 +234,7 @@ async fn make_database(session: &mut Session, database: &DatabaseSpec) -> Result
         statement.push_str(&format!(" OWNER {}", quoted(owner)));
     }
     match session.query(&statement).await {
-        // duplicate_database: somebody else was faster.
+        // duplicate_database: it was created concurrently.
         Err(Error::Server { code, .. }) if code == "42P04" => Ok(()),
         Err(e) => Err(e),
         Ok(_) => {

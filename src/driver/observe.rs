@@ -1,7 +1,7 @@
-//! What PostgreSQL says of itself.
+//! Polls PostgreSQL for its role and replication status.
 //!
-//! Owns the questions that come again and again, so they are few and small: one statement on a
-//! held connection where nothing is wrong.
+//! These queries run constantly, so they are few and cheap: normally one statement on a persistent
+//! connection.
 
 use std::collections::BTreeMap;
 
@@ -18,16 +18,16 @@ use quorate_types::{MemberName, OpenTransaction};
 use crate::error::{self, Result};
 use crate::{PgDatabase, awake, lock};
 
-/// What the startup process waits for where it has replayed all WAL that there is here (PostgreSQL
-/// manual, table 28.11).
+/// Wait events of a startup process that has replayed all local WAL (PostgreSQL manual, table
+/// 28.11).
 const AWAITS_WAL: [&str; 2] = ["RecoveryRetrieveRetryInterval", "RecoveryWalStream"];
 
-/// What is known of the running server.
+/// Cached facts about the running server.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Known {
-    /// Whether it has ever answered.
+    /// Whether the server has ever responded.
     pub answered: bool,
-    /// Whether it was a primary when it was last asked.
+    /// Whether the server was a primary at the last query.
     pub primary: bool,
 }
 
@@ -38,7 +38,7 @@ impl PgDatabase {
         let mut session = self.observer.take(|| self.target());
         let mut asked = ask(&mut session, known.primary).await;
         if matches!(asked, Err(connect::Error::Lost(_))) && known.answered {
-            // A connection that was ended, by whomever, says nothing of the server.
+            // A terminated connection says nothing about the server.
             asked = ask(&mut session, known.primary).await;
         }
         if let Ok(Answer::Primary(status, _)) = &asked {
@@ -72,15 +72,15 @@ impl PgDatabase {
         }
     }
 
-    /// A standby that starts may need log that its primary gives to whoever has the right password alone. Which one that
-    /// is cannot be tried here yet, so the primary is asked.
+    /// Finds out which password the primary accepts. A starting standby may need WAL from the
+    /// primary, and the passwords cannot be tested locally yet.
     async fn be_let_in(&self) {
         let address =
             lock(&self.memory).life.following.as_mut().and_then(|f| f.whom_to_ask(awake()));
         if let Some(address) = address
             && let Ok(remote) = self.remote(&address)
         {
-            // What it says else is of no use before the server is asked.
+            // Only the login matters. The result is useless until the local server responds.
             let _ = self.heard(&remote, remote.place(ASK).await).await;
         }
     }
@@ -103,7 +103,7 @@ impl PgDatabase {
     }
 }
 
-/// Whether a server that answers so is on its way up.
+/// Checks whether this error means that the server is still starting.
 fn starts(error: &connect::Error, known: Known) -> bool {
     match error {
         connect::Error::CannotConnectNow(_) => true,
@@ -113,13 +113,13 @@ fn starts(error: &connect::Error, known: Known) -> bool {
 }
 
 enum Answer {
-    /// With the oldest transaction of a client.
+    /// Includes the oldest client transaction.
     Primary(PrimaryStatus, Option<OpenTransaction>),
     Standby(StandbyStatus),
 }
 
 impl Answer {
-    /// What of it is for people alone.
+    /// Extracts the details that are only displayed.
     fn server(&self) -> Server {
         let (status, oldest) = match self {
             Self::Standby(status) => {
@@ -145,7 +145,7 @@ impl Answer {
     }
 }
 
-/// Asks first as what it was: mostly it still is.
+/// Queries the status, trying the last known role first because it rarely changes.
 async fn ask(session: &mut Session, primary: bool) -> std::result::Result<Answer, connect::Error> {
     if primary {
         let status = session.primary_status().await?;
@@ -160,7 +160,8 @@ async fn ask(session: &mut Session, primary: bool) -> std::result::Result<Answer
     Ok(Answer::Primary(session.primary_status().await?, session.oldest_transaction().await?))
 }
 
-/// Standbys are found by the slots that they hold: what they call themselves proves nothing.
+/// Builds a primary's status. Standbys are identified by the slots that they hold, because
+/// `application_name` proves nothing.
 fn seen_primary(
     status: &PrimaryStatus,
     names: &Names,
@@ -173,7 +174,7 @@ fn seen_primary(
     let mut standbys = BTreeMap::new();
     for walsender in &status.walsenders {
         if let Some(member) = names.served(walsender) {
-            // One that is waited for under its other name confirms nothing yet.
+            // A standby that is listed under its other name acknowledges nothing yet.
             let counts = listed.get(&member).is_none_or(|n| *n == walsender.application_name);
             standbys.insert(
                 member,

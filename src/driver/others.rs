@@ -1,11 +1,10 @@
-//! Slots of others: of backup tools, and of logical consumers.
+//! Mirrors external replication slots, those of backup tools and logical consumers, to standbys.
 //!
-//! Owns what becomes of them on a standby. Whoever streams from the primary by a slot of its own goes
-//! on with the next primary, and needs the slot there: so every standby keeps a copy, as it keeps the
-//! slots of the members. What somebody has made on the standby itself is left alone, whatever its name:
-//! so it is remembered on disk which slots are ours to move and to drop. Logical slots are copied by
-//! PostgreSQL itself, from 17 on; but it stops at one that the standby still has from when it was the
-//! primary.
+//! A client that streams from the primary through its own slot needs that slot on the next primary.
+//! So every standby keeps a copy, as it does for the members' slots. A slot that a user created on
+//! the standby itself is left alone, whatever its name, so the slots that Quorate may advance and
+//! drop are recorded on disk. From version 17, PostgreSQL synchronizes logical slots itself, but it
+//! stops at a slot that the standby still has from its time as primary.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -25,92 +24,94 @@ use serde::{Deserialize, Serialize};
 use crate::error::{self, Result};
 use crate::{PgDatabase, lock};
 
-/// How often the primary is asked for its slots, and how long it may take to answer.
+/// Interval between queries for the primary's slots, and the timeout of each query.
 const EVERY: Duration = Duration::from_secs(20);
 const ANSWER: Duration = Duration::from_secs(1);
 
-/// A slot that is not used for so long has no consumer.
+/// Idle time after which a slot is assumed to have no consumer.
 const IDLE: Duration = Duration::from_secs(60);
 
-/// So many places in the table of slots are left to members that join, and to their copies.
+/// Number of free slots reserved for joining members and their clones.
 const PLACES_KEPT: usize = 3;
 
-/// What is known of them on a standby.
+/// State of the external slots on a standby.
 #[derive(Debug, Default)]
 pub(super) struct Watch {
     asked: Option<Instant>,
     ledger: Option<Ledger>,
-    /// Slots that are here alone, and those that are not copied.
+    /// Alarms for slots that exist only here or are not mirrored.
     alarms: Vec<Alarm>,
-    /// Logical slots of the primary that were not copied at the last look.
+    /// Logical slots of the primary that were not synchronized at the last check.
     uncopied: BTreeSet<String>,
 }
 
 impl Watch {
-    /// Slots that are copies of the primary's, as far as it is known.
+    /// Returns the slots known to be copies of the primary's.
     pub(super) fn copies(&self) -> BTreeSet<String> {
         let slots = self.ledger.iter().flat_map(|ledger| &ledger.slots);
         slots.filter(|(_, o)| **o == Origin::Copy).map(|(name, _)| name.clone()).collect()
     }
 
-    /// This member was promoted: what it had copied is its own now, and is written down as that by the
-    /// next look at its slots. What the old primary had says nothing once it is a standby again.
+    /// Resets the state after a promotion. The copies are now this member's own slots, and the next
+    /// check records them as such. The old primary's slots are irrelevant once this member is a
+    /// standby again.
     pub(super) fn promoted(&mut self) {
         *self = Self::default();
     }
 }
 
-/// The slots of others that we may change on this member, once it is a standby.
+/// External slots that Quorate may change while this member is a standby.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Ledger {
-    /// Whose data it is about.
+    /// System identifier of the data that this record describes.
     system_id: Option<SystemId>,
     slots: BTreeMap<String, Origin>,
 }
 
-/// Where such a slot is from.
+/// Origin of a managed external slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 enum Origin {
-    /// It was here when this member was the primary. No other one has had it since.
+    /// It existed while this member was primary, and no other primary has had it since.
     Led,
     /// The primary has it, or had it.
     Copy,
 }
 
-/// What a standby has to go by.
+/// Inputs for planning a standby's slot changes.
 struct View<'a> {
     own: &'a [SlotEntry],
     primary: &'a [SlotEntry],
     ledger: &'a BTreeMap<String, Origin>,
     replay: Lsn,
     out_of_space: bool,
-    /// Places in the table of slots that copies may take; less than none where they took too many.
+    /// Number of slots still available for copies; negative if the copies use too many.
     places: i64,
 }
 
-/// What is to be done with a slot.
+/// Action to take on an external slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Step {
-    /// The primary has it, and this standby does not.
+    /// Create it: the primary has it and this standby does not.
     Make,
-    /// The primary's has moved on.
+    /// Advance it: the primary's slot has advanced.
     Advance(Lsn),
-    /// The primary has none any more, of which this is a copy.
+    /// Drop the copy: the primary's slot is gone, or this standby lacks disk space or free slots.
     DropCopy,
-    /// It is in the way of a copy of the primary's.
+    /// Drop it: it blocks synchronization of the primary's slot.
     DropStale,
-    /// It was lost here: the copy is made anew.
+    /// Recreate the copy: it has lost its WAL.
     Remake,
-    /// The primary has it, and there is no place for it in the table here.
+    /// Report that the primary has it, but no slot is free here.
     NoPlace,
-    /// Nobody uses it, and the primary has none.
+    /// Report that it is unused and the primary does not have it.
     Tell,
-    /// Nobody uses it, and the primary has one of that name; it is not known that this is a copy.
+    /// Report that it is unused and has the name of a slot on the primary, but is not known to be a
+    /// copy.
     TellDouble,
 }
 
-/// What is to be done on a standby. `idle` is for how long a slot is not used.
+/// Plans the slot changes on a standby. `idle` returns how long a slot has been unused.
 fn steps(view: &View<'_>, idle: impl Fn(&str) -> Duration) -> Vec<(String, Step)> {
     let others = |s: &&SlotEntry| !s.temporary && !s.name.starts_with(PREFIX);
     let theirs = |name: &str| view.primary.iter().find(|s| s.name == name);
@@ -121,11 +122,11 @@ fn steps(view: &View<'_>, idle: impl Fn(&str) -> Duration) -> Vec<(String, Step)
         let ours = view.ledger.get(&slot.name).filter(|_| slot.physical);
         let step = match (ours, theirs.filter(|t| is_same(slot, t))) {
             _ if slot.synced => None,
-            // Only a primary can have made it. PostgreSQL copies none as long as it is here.
+            // Only a primary can have created it. PostgreSQL synchronizes no slots while it exists.
             (None, Some(theirs)) if !slot.physical && slot.failover && theirs.failover => {
                 Some(Step::DropStale)
             }
-            // Its consumer may only be connecting anew.
+            // Its consumer may just be reconnecting.
             _ if idle(&slot.name) < IDLE => None,
             (None, Some(_)) => Some(Step::TellDouble),
             (None | Some(Origin::Led), None) => Some(Step::Tell),
@@ -159,29 +160,30 @@ fn steps(view: &View<'_>, idle: impl Fn(&str) -> Duration) -> Vec<(String, Step)
     steps
 }
 
-/// Whether the standby's slot and the primary's are for the same consumer, so that one can go.
+/// Checks whether the standby's slot and the primary's serve the same consumer, so that one is
+/// redundant.
 fn is_same(own: &SlotEntry, theirs: &SlotEntry) -> bool {
     own.physical == theirs.physical && (own.physical || theirs.failover)
 }
 
-/// How many places of the table copies may take beside the slots of the members `wanted`.
+/// Returns the number of slots available for copies after reserving the member slots in `wanted`.
 fn places(table: usize, own: &[SlotEntry], wanted: &BTreeSet<String>) -> i64 {
     let missing = wanted.iter().filter(|name| own.iter().all(|s| s.name != **name)).count();
     let taken = own.len() + missing + PLACES_KEPT;
     i64::try_from(table).unwrap_or(i64::MAX) - i64::try_from(taken).unwrap_or(i64::MAX)
 }
 
-/// Logical slots that PostgreSQL is to copy from the primary, and has not: it waits for their
-/// consumers to read on (manual of 17, section 47.2.3). With this standby as the primary they would
-/// be gone.
+/// Returns the logical slots that PostgreSQL should have synchronized from the primary but has not.
+/// It waits for their consumers to advance (PostgreSQL 17 manual, section 47.2.3). Promoting this
+/// standby would lose them.
 fn uncopied(own: &[SlotEntry], primary: &[SlotEntry]) -> BTreeSet<String> {
     let copied = |name: &str| own.iter().any(|s| s.name == name && s.synced && !s.temporary);
     let wanted = primary.iter().filter(|s| !s.physical && s.failover && !s.temporary && !s.lost);
     wanted.filter(|s| !copied(&s.name)).map(|s| s.name.clone()).collect()
 }
 
-/// Slots of clients, as the leader compares them before a switchover. `copies`: whether standbys copy
-/// logical ones.
+/// Lists the client slots that the leader compares before a switchover. `copies` is whether
+/// standbys synchronize logical slots.
 fn client_slots(own: &[SlotEntry], in_recovery: bool, copies: bool) -> Vec<ClientSlot> {
     let theirs = |s: &&SlotEntry| !s.temporary && !s.lost && !s.name.starts_with(PREFIX);
     let slot = |s: &SlotEntry| ClientSlot {
@@ -189,25 +191,25 @@ fn client_slots(own: &[SlotEntry], in_recovery: bool, copies: bool) -> Vec<Clien
         logical: !s.physical,
         copied: match (s.physical, in_recovery) {
             (true, _) => true,
-            // One of before is of no use: PostgreSQL makes it anew.
+            // A leftover slot is useless: PostgreSQL recreates it.
             (false, true) => s.synced,
             (false, false) => s.failover && copies,
         },
     };
-    // One that was never used has no log to keep, and begins anywhere.
+    // A slot that was never used retains no WAL and can start anywhere.
     let used = |s: &&SlotEntry| !s.physical || s.restart.is_some();
     own.iter().filter(theirs).filter(used).take(CLIENT_SLOTS_MAX).map(slot).collect()
 }
 
 impl PgDatabase {
-    /// Lists the slots of clients.
+    /// Lists the slots that belong to clients.
     pub(super) async fn client_slots(
         &self,
         session: &mut Session,
         status: &PrimaryStatus,
         duty: &UpkeepDuty,
     ) -> Result<Vec<ClientSlot>> {
-        // Where there is none that costs nothing.
+        // Skip the query if there are none.
         if !status.slots.values().any(|s| !s.temporary && !s.name.starts_with(PREFIX)) {
             return Ok(Vec::new());
         }
@@ -216,7 +218,7 @@ impl PgDatabase {
         Ok(client_slots(&own, status.in_recovery, copies))
     }
 
-    /// Looks after the slots of others on a standby. Tells of those that are here alone.
+    /// Mirrors the primary's external slots on a standby, and reports those that exist only here.
     pub(super) async fn keep_others_slots(
         &self,
         session: &mut Session,
@@ -235,7 +237,7 @@ impl PgDatabase {
                 }
             }
         };
-        // One that does not answer is asked again, and nothing is done without its word.
+        // If the primary does not respond, change nothing and retry later.
         let Ok(primary) = self.remote(&address)?.slot_entries(ANSWER).await else { return Ok(()) };
         let own = session.slot_entries().await.map_err(error::sql)?;
         let table = session.setting("max_replication_slots").await.map_err(error::sql)?;
@@ -258,7 +260,7 @@ impl PgDatabase {
         };
         let now = crate::awake();
         let steps = steps(&view, |name| lock(&self.memory).life.slots.idle(name, now));
-        // Before they are there: one that nobody remembers would stay for ever.
+        // Record the slots before creating them: an unrecorded one would never be dropped.
         let made = steps.iter().filter(|(_, step)| *step == Step::Make);
         ledger.slots.extend(made.map(|(name, _)| (name.clone(), Origin::Copy)));
         self.keep_ledger(&ledger).await?;
@@ -280,10 +282,10 @@ impl PgDatabase {
         self.keep_ledger(&ledger).await?;
         let mut uncopied = uncopied(&own, &primary);
         if !uncopied.is_empty() {
-            // PostgreSQL copies none from a standby.
+            // PostgreSQL does not synchronize slots from a standby.
             let from = self.remote(&address)?.standing(ANSWER).await;
             uncopied.retain(|_| from.as_ref().is_ok_and(|from| !from.in_recovery));
-            // A new one is copied within half a minute.
+            // A new slot is synchronized within half a minute.
             let before = &lock(&self.memory).life.others.uncopied;
             alarms.extend(uncopied.intersection(before).map(|name| not_copied(name)));
         }
@@ -293,8 +295,8 @@ impl PgDatabase {
         Ok(())
     }
 
-    /// Remembers on a primary which slots of others it has: once it is a standby they are copies of the
-    /// next primary's.
+    /// Records a primary's external slots. Once it is a standby, they become copies of the next
+    /// primary's.
     pub(super) async fn remember_others_slots(&self, status: &PrimaryStatus) -> Result<()> {
         let mut ledger = self.ledger().await?;
         let others = |name: &&String| {
@@ -333,7 +335,7 @@ impl PgDatabase {
         Ok(())
     }
 
-    /// Takes a step. Returns what a person has to be told.
+    /// Applies one action. Returns the alarm to raise, if any.
     async fn take_step_of_others(
         &self,
         session: &mut Session,
@@ -484,11 +486,11 @@ mod tests {
         for out_of_space in [false, true] {
             let view = || View { out_of_space, ..view(&old, &new) };
             assert_eq!(look(view(), &[], IDLE - Duration::from_secs(1)), []);
-            // As from a time when this member was the primary, and nobody wrote that down.
+            // For example, an unrecorded slot from this member's time as primary.
             assert_eq!(look(view(), &[], IDLE), [Step::TellDouble]);
         }
         assert_eq!(look(view(&old, &[]), &[], IDLE), [Step::Tell]);
-        // Its consumer is connecting anew.
+        // Its consumer is reconnecting.
         let moment = IDLE - Duration::from_secs(1);
         for primary in [&new[..], &[]] {
             assert_eq!(look(view(&old, primary), &[COPY], moment), []);
@@ -518,11 +520,11 @@ mod tests {
         assert_eq!(at(logical("app", true, false), &theirs, Duration::ZERO), [Step::DropStale]);
         assert_eq!(at(logical("app", true, true), &theirs, IDLE), []);
         assert_eq!(look(view(&[], &theirs), &[], IDLE), [], "PostgreSQL copies it");
-        // It would be the last one.
+        // It would be the only remaining copy.
         for primary in [&[][..], &[logical("app", false, false)]] {
             assert_eq!(at(logical("app", true, false), primary, IDLE), [Step::Tell]);
         }
-        // Somebody decodes on this standby.
+        // A client runs logical decoding on this standby.
         assert_eq!(at(logical("app", false, false), &theirs, Duration::ZERO), []);
         assert_eq!(at(logical("app", false, false), &theirs, IDLE), [Step::TellDouble]);
     }
@@ -557,7 +559,7 @@ mod tests {
         let names = |own: &[SlotEntry]| uncopied(own, &theirs).into_iter().collect::<Vec<_>>();
         assert_eq!(names(&[]), ["app"]);
         assert_eq!(names(&[logical("app", true, false)]), ["app"], "it is in the way");
-        // PostgreSQL has begun a copy, and cannot end it.
+        // PostgreSQL has started to synchronize it but cannot finish.
         let begun = SlotEntry { temporary: true, ..logical("app", true, true) };
         assert_eq!(names(&[begun]), ["app"]);
         assert!(names(&[logical("app", true, true)]).is_empty());

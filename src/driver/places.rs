@@ -1,7 +1,7 @@
-//! Where the member's directories are.
+//! Locates and creates the member's directories.
 //!
-//! Owns that those beside the data directory are there, that PostgreSQL's user gets to those that are
-//! for it, and where the data directory itself really lies.
+//! Ensures that the directories outside PGDATA exist and that the PostgreSQL user can reach its
+//! own, and resolves the real location of the data directory.
 
 use std::fs::Permissions;
 use std::ops::Deref;
@@ -21,13 +21,13 @@ use tracing::{info, warn};
 use crate::error::{self, Result};
 use crate::{PgDatabase, Settings, blocking};
 
-/// The member's settings, with its data directory where it really is. That can change: in a mount point
-/// new data gets a directory of its own, and a link can come with the volume that it lies on.
+/// The member's settings with the resolved data directory. The location can change: new data in a
+/// mount point gets its own subdirectory, and a symlink can appear when its volume is mounted.
 pub(super) struct Placed {
-    /// The data directory as the operator has named it.
+    /// The data directory as configured.
     pub named: PathBuf,
     settings: Settings,
-    /// The same after it has moved. Who still reads the old ones may go on with them.
+    /// The settings after the next move. Existing references to the old settings stay valid.
     moved: OnceLock<Box<Placed>>,
 }
 
@@ -40,12 +40,12 @@ impl Deref for Placed {
 }
 
 impl Placed {
-    /// Follows the link that the data directory may be.
+    /// Resolves the data directory if it is a symlink.
     pub fn new(mut settings: Settings) -> Self {
         let named = settings.layout.pgdata.clone();
         match settings.layout.followed() {
             Ok(layout) => settings.layout = layout,
-            // It is said again as soon as the data directory is looked at.
+            // The error is reported again when the data directory is inspected.
             Err(error) => warn!(%error, "where the data directory is cannot be told"),
         }
         Self { named, settings, moved: OnceLock::new() }
@@ -59,25 +59,25 @@ impl Placed {
         at
     }
 
-    /// Goes on with the data directory of `layout`.
+    /// Switches to the data directory of `layout`.
     pub fn move_to(&self, layout: Layout) {
         if layout != self.layout {
             info!(pgdata = %layout.pgdata.display(), "the data directory is here");
             let last = self.last();
             let settings = Settings { layout, ..last.settings.clone() };
             let moved = Placed { named: self.named.clone(), settings, moved: OnceLock::new() };
-            // Whoever was first says the same.
+            // A concurrent caller would set the same value.
             let _ = last.moved.set(Box::new(moved));
         }
     }
 }
 
 impl PgDatabase {
-    /// Finds out where the data directory is now: a volume may have been mounted since, with a link on
-    /// it, or as the mount point that the data has a directory of its own in.
+    /// Resolves the data directory again. A volume may have been mounted since, either with a
+    /// symlink on it or as the mount point that holds the data in a subdirectory.
     pub(super) async fn settle(&self) -> Result<()> {
         if self.client().is_some() {
-            // What runs goes on where it was started.
+            // A running server stays where it was started.
             return Ok(());
         }
         let layout = self.settings.layout.named(&self.settings.named);
@@ -111,8 +111,8 @@ impl PgDatabase {
         Ok((place_of(volume), holds))
     }
 
-    /// Makes what the member needs before it is known whether its data is there: where it remembers, and
-    /// the password files.
+    /// Creates what the member needs before its data is inspected: the state directories and the
+    /// password files.
     pub(super) async fn prepare_own(&self) -> Result<()> {
         let (settings, user, owner) =
             (self.settings.clone(), self.user.clone(), self.owner.clone());
@@ -121,7 +121,8 @@ impl PgDatabase {
             for dir in [&settings.state_dir, &settings.guard_dir, &layout.run_dir] {
                 make_above(dir).map_err(error::file)?;
             }
-            // PostgreSQL's user gets through it to the password file, and reads nothing else.
+            // The PostgreSQL user can traverse it to reach the password file, but reads nothing
+            // else.
             files::ensure_dir(&settings.state_dir, 0o711, &owner).map_err(error::file)?;
             files::ensure_dir(&settings.guard_dir, 0o700, &owner).map_err(error::file)?;
             files::ensure_dir(&layout.run_dir, 0o700, &user).map_err(error::file)?;
@@ -132,8 +133,8 @@ impl PgDatabase {
         self.write_passfiles().await
     }
 
-    /// Makes every directory but the data directory, and the password files. What is above the data
-    /// directory is made only here: before data is made or started.
+    /// Creates the password files and every directory except the data directory. The data
+    /// directory's parents are created only here, before data is created or started.
     pub(super) async fn prepare(&self) -> Result<()> {
         self.prepare_own().await?;
         let (settings, user) = (self.settings.clone(), self.user.clone());
@@ -157,14 +158,14 @@ fn part(outlying: &Outlying) -> std::result::Result<Part, files::Error> {
     let holds = match std::fs::read_dir(&outlying.dir) {
         Ok(mut entries) => entries.any(|entry| {
             let name = entry.map(|e| e.file_name());
-            // What PostgreSQL makes anew by itself says nothing.
+            // Ignore files that PostgreSQL recreates automatically.
             name.is_ok_and(|name| match wal {
                 true => outlying::is_segment(&name),
                 false => name.to_string_lossy().starts_with("PG_"),
             })
         }),
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => false,
-        // What only PostgreSQL's user may list is not known to be missing.
+        // A directory that only the PostgreSQL user may list is not known to be empty.
         Err(_) => true,
     };
     let place = place_of(volume::of(&outlying.dir)?);
@@ -176,8 +177,7 @@ fn place_of(volume: Volume) -> Place {
     Place { uuid: volume.uuid, id: volume.id, source: volume.source, path }
 }
 
-/// Makes the directories above `path` that are missing, whatever the umask, so that everybody gets
-/// through them.
+/// Creates the missing parents of `path` with mode 0755, regardless of the umask.
 fn make_above(path: &Path) -> std::result::Result<(), files::Error> {
     let missing: Vec<_> = path.ancestors().skip(1).take_while(|dir| !dir.exists()).collect();
     for dir in missing.into_iter().rev() {
@@ -188,7 +188,8 @@ fn make_above(path: &Path) -> std::result::Result<(), files::Error> {
     Ok(())
 }
 
-/// PostgreSQL itself would only say that it may not open a file.
+/// Checks that `user` can traverse the parents of `path`. PostgreSQL would only report that it
+/// cannot open a file.
 fn check_reachable(path: &Path, user: &OsUser) -> Result<()> {
     if !user.switches() {
         return Ok(());

@@ -1,7 +1,7 @@
-//! The process tree: guard and postmaster.
+//! Starts, reattaches, arms and kills the process tree of guard and postmaster.
 //!
-//! Owns the only handle on the guard. Arming and killing take it out of a lock that is held for a
-//! clone, and wait for the guard alone.
+//! This module holds the only handle to the guard. Arming and killing lock it just long enough to
+//! clone it, and then wait only for the guard.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,31 +25,32 @@ use crate::error::{self, Result, timed_out};
 use crate::specification::may_be_too_low;
 use crate::{PgDatabase, awake, blocking, lock};
 
-/// Longest wait for a new guard.
+/// Timeout for starting a new guard.
 const SPAWN: Duration = Duration::from_secs(10);
-/// Longest wait for a guard that may live. No lease is longer than this without a renewal, and a
-/// guard that cannot be asked cannot be armed.
+/// Timeout for attaching to a guard that may be alive. No lease lasts longer without a renewal, and
+/// an unresponsive guard cannot be armed.
 const ATTACH: Duration = Duration::from_secs(5);
-/// How long the guard may take to kill its tree, before it is killed itself: that ends the tree as
-/// well, and nothing waits for the guard.
+/// Time that the guard has to kill its tree before it is killed itself. That also kills the tree,
+/// without waiting for the guard.
 const KILL: Duration = Duration::from_millis(200);
-/// Longest wait for the proof that a tree is empty.
+/// Timeout for proving that all processes of a tree have exited.
 const PROOF: Duration = Duration::from_secs(10);
-/// How long a guard may take to see what the kernel has already said of its tree.
+/// Time that a guard may take to notice an exit that the kernel has already reported.
 const DISMISSAL: Duration = Duration::from_millis(500);
-/// How long a standby may take to stop in order, as long as it gets on, and how long a primary.
+/// Clean shutdown timeouts of a standby that keeps making progress, and of a primary.
 const STOP: Duration = Duration::from_secs(50);
 const STOP_LEADING: Duration = Duration::from_secs(5);
-/// How long what is left may take where a proof can rest on a lock alone, see
+/// Time for remaining processes to exit when the only evidence is a lock. See
 /// [`PgDatabase::prove_without_guard`].
 const SETTLE: Duration = Duration::from_secs(1);
 
-/// A guard with the tree that it runs.
+/// A guard and the process tree that it runs.
 #[derive(Clone)]
 pub(super) struct Guarded {
     pub client: GuardClient,
     pub fencing: FencingKind,
-    /// Cleared when this tree is told as gone: what is heard of it later says nothing of the next.
+    /// Cleared when this tree is reported gone, so that its late events do not affect the next
+    /// tree.
     current: Arc<AtomicBool>,
 }
 
@@ -64,7 +65,7 @@ impl PgDatabase {
         lock(&self.guarded).clone()
     }
 
-    /// The guard that runs, where one does.
+    /// Returns the client of the current guard, if there is one.
     pub(super) fn client(&self) -> Option<GuardClient> {
         self.guarded().map(|g| g.client)
     }
@@ -76,7 +77,7 @@ impl PgDatabase {
             .ok_or_else(|| Error::Failed("PostgreSQL does not run".to_owned()))
     }
 
-    /// Takes the guard as ours, and tells how its tree goes on from here.
+    /// Stores the guard's handle and publishes the state changes of its tree.
     fn watch_guard(&self, client: GuardClient, fencing: FencingKind) {
         let changes = client.watch();
         let guarded = Guarded::new(client, fencing);
@@ -85,7 +86,7 @@ impl PgDatabase {
         self.tree.send_replace(Tree::Running);
         let (tree, memory) = (self.tree.clone(), self.memory.clone());
         let address = self.address.clone();
-        // Ends with the tree.
+        // The task ends with the tree.
         tokio::spawn(async move {
             let (how, killed) = ended(changes).await;
             if current.load(Ordering::SeqCst) {
@@ -141,7 +142,7 @@ impl PgDatabase {
             self.recall_encryption().await;
             return Ok(Ok(attached));
         }
-        // Remains only: what has begun to end is never run again.
+        // Only leftovers remain. A tree that has started to exit is never resumed.
         let fencing = status.fencing.unwrap_or(FencingKind::BestEffort);
         *lock(&self.guarded) = Some(Guarded::new(client, fencing));
         self.kill().await?;
@@ -191,21 +192,21 @@ impl PgDatabase {
         let mut files = self.files_at_start(role, self.standby_sync(), spec).await?;
         files.settings.telling = died;
         if died {
-            // Not for want of a certificate that PostgreSQL takes: the running server gets it again.
+            // Rule out the certificate as the cause. TLS is enabled again once the server runs.
             files.settings.encryption = None;
         }
         files.settings.waits_for_logical = false;
         let (layout, user) = (settings.layout.clone(), self.user.clone());
         let (installed, wanted) = (files.clone(), files.server_settings());
         let install = move || {
-            // It never starts as a primary.
+            // PostgreSQL always starts as a standby.
             start::set_signal(&layout, &user, Signal::Standby)?;
             start::install(&layout, &user, &files.settings, &files.rules, ServerIs::Stopped)
         };
         self.settings_turn.write(install).await?.map_err(error::start)?;
         let floor = settings.layout.pgdata.join(conf::FLOOR_FILE);
         let raised = blocking(move || files::read_if_exists(&floor)).await?.map_err(error::file)?;
-        // What was raised once is judged anew: the operator may want more by now.
+        // Reevaluate raised settings: the operator may have configured higher values since.
         let raised = raised.is_some_and(|text| text != conf::HEADER.as_bytes());
         let auto = settings.layout.pgdata.join("postgresql.auto.conf");
         let auto = blocking(move || files::read_if_exists(&auto)).await?.map_err(error::file)?;
@@ -214,8 +215,8 @@ impl PgDatabase {
         lock(&self.memory).raised = Default::default();
         let major = self.binaries.major();
         if died || raised || by_hand || may_be_too_low(&control.floor, &wanted, major) {
-            // A standby must not have less than its WAL allows: it would not start, or stop
-            // replaying.
+            // A standby's settings must not be lower than its WAL requires, or it would fail to
+            // start or stop replaying.
             let work =
                 start::raise_to_floor(&self.binaries, &self.user, &settings.layout, &control);
             let raised = work.await.map_err(error::start)?;
@@ -242,7 +243,7 @@ impl PgDatabase {
         let status = match client.start(&self.guard_spec()?).await {
             Ok(status) => status,
             Err(e) => {
-                // It is adopted all the same, so that the caller's proof finds what is left of it.
+                // Store the guard anyway, so that the exit proof covers its leftovers.
                 let fencing = FencingKind::BestEffort;
                 *lock(&self.guarded) = Some(Guarded::new(client, fencing));
                 self.tree.send_replace(Tree::Ending { how: e.to_string() });
@@ -273,7 +274,8 @@ impl PgDatabase {
             argv.push(text(arg)?);
         }
         for (name, value) in &lock(&self.memory).raised {
-            // The file of the floor would give way to postgresql.auto.conf.
+            // Pass it on the command line, because postgresql.auto.conf would override the file of
+            // minimum values.
             argv.extend(["-c".to_owned(), format!("{name}={value}")]);
         }
         let mut env = Vec::new();
@@ -327,7 +329,8 @@ impl PgDatabase {
                     quorate_guard::prove_empty(&self.settings.guard_dir, true, Duration::ZERO)
                         .await;
                 match killed {
-                    // Signalled; whether they are gone is for the proof to tell.
+                    // The signals were sent. The exit proof determines whether the processes are
+                    // gone.
                     Ok(_) | Err(ProofError::TreeAlive { .. } | ProofError::GuardAlive { .. }) => {
                         Ok(())
                     }
@@ -347,7 +350,7 @@ impl PgDatabase {
         let mut emptiness = if fencing.is_fence() { Emptiness::Proven } else { Emptiness::Assumed };
         match client.empty(PROOF).await {
             Ok(()) => {
-                // The kernel has said so. The guard hears it in its own time.
+                // The kernel has reported the exit. The guard may notice it slightly later.
                 let begun = Instant::now();
                 loop {
                     match client.exit().await {
@@ -357,7 +360,8 @@ impl PgDatabase {
                         {
                             tokio::time::sleep(Duration::from_millis(1)).await;
                         }
-                        // It may be stopped. Its tree is empty for good, so it can be killed.
+                        // The guard may be frozen. Its tree is permanently empty, so it can be
+                        // killed.
                         Err(_) => {
                             emptiness = self.prove_without_guard().await?;
                             break;
@@ -385,25 +389,25 @@ impl PgDatabase {
         Ok(emptiness)
     }
 
-    /// That there still is no tree is no news: whoever failed after an earlier proof would be woken
-    /// to fail again at once.
+    /// Publishes that no tree exists, but only on a change. Otherwise a task that failed after an
+    /// earlier proof would be woken to fail again at once.
     fn tell_no_tree(&self) {
         let told = |now: &mut Tree| std::mem::replace(now, Tree::None) != Tree::None;
         self.tree.send_if_modified(told);
     }
 
-    /// Where no guard can be asked: kills what is left of it, and proves its tree empty from what
-    /// it left on disk.
+    /// Kills the leftovers of an unreachable guard, and proves from its files on disk that its tree
+    /// has exited.
     async fn prove_without_guard(&self) -> Result<Emptiness> {
         let dir = &self.settings.guard_dir;
         match quorate_guard::prove_empty(dir, true, PROOF).await {
             Ok(Proof::Empty) => self.remove_stale_locks().await.map(|()| Emptiness::Proven),
-            // PostgreSQL's own lock is left alone: it is all that would stop a second server.
+            // Keep PostgreSQL's own lock file: nothing else would stop a second server.
             Ok(Proof::NeverRan) => Ok(Emptiness::Assumed),
             Ok(Proof::Assumed) => {
-                // The fence was best-effort, which the operator has accepted; or guard and init
-                // lived in a PID namespace that is gone. The kernel then kills what was below that
-                // init just after it drops the init's lock.
+                // Either fencing was best-effort, which the operator has accepted, or guard and
+                // init ran in a PID namespace that is gone. In that case the kernel kills the
+                // descendants of init just after it releases init's lock.
                 tokio::time::sleep(SETTLE).await;
                 warn!(dir = %dir.display(), "the end of an earlier process tree is assumed");
                 Ok(Emptiness::Assumed)
@@ -415,19 +419,19 @@ impl PgDatabase {
         }
     }
 
-    /// Only after a proof.
+    /// Removes stale lock files and shared memory. Call this only after an exit proof.
     async fn remove_stale_locks(&self) -> Result<()> {
         let (layout, port) = (self.settings.layout.clone(), self.settings.port);
         let user = self.user.clone();
         let remove = move || {
-            // Named by the lock file, so it goes first.
+            // The lock file names the segment, so release the segment first.
             shared_memory::release(&layout.pgdata, &user);
             start::remove_stale_locks(&layout, port)
         };
         blocking(remove).await?.map(drop).map_err(error::start)
     }
 
-    /// Waits until the postmaster has ended. Returns whether it has.
+    /// Waits up to `wait` for the postmaster to exit. Returns whether it has.
     pub(super) async fn ends_within(&self, wait: Duration) -> bool {
         let mut tree = self.tree.subscribe();
         let ended = tree.wait_for(|t| *t != Tree::Running);
@@ -438,14 +442,14 @@ impl PgDatabase {
         if self.running().is_err() {
             return Ok(());
         }
-        // Nobody waits for a standby. The clients of a primary are out from here on, and another one
-        // takes over once it has ended.
+        // Nothing waits for a standby. A primary's clients are disconnected from here on, and a
+        // failover starts only after it has exited.
         let leads = lock(&self.memory).life.known.primary;
         let limit = if leads { STOP_LEADING } else { STOP };
         stop::stop(self, limit).await
     }
 
-    /// Kills the tree and waits until the postmaster has ended.
+    /// Kills the tree and waits for the postmaster to exit.
     pub(super) async fn kill_and_wait(&self) -> Result<()> {
         self.kill().await?;
         if self.ends_within(PROOF).await {
@@ -455,7 +459,7 @@ impl PgDatabase {
         }
     }
 
-    /// Bytes of a WAL segment of the data directory.
+    /// Returns the WAL segment size of the data directory, in bytes.
     pub(super) async fn segment_bytes(&self) -> Result<u64> {
         let known = lock(&self.memory).segment_bytes;
         if known != 0 {
@@ -469,7 +473,7 @@ impl PgDatabase {
     }
 }
 
-/// Waits until the tree does not run any more, and says why, and whether it was killed.
+/// Waits until the tree stops running. Returns the reason and whether it was killed.
 async fn ended(mut changes: watch::Receiver<TreeState>) -> (String, bool) {
     let over = |state: &TreeState| {
         matches!(state, TreeState::PostmasterExited(_) | TreeState::Empty(_) | TreeState::Lost)
@@ -484,7 +488,7 @@ async fn ended(mut changes: watch::Receiver<TreeState>) -> (String, bool) {
     }
 }
 
-/// Whether a file of settings names any of these.
+/// Checks whether a configuration file mentions any of `names`.
 fn names_any<'a>(text: &[u8], mut names: impl Iterator<Item = &'a str>) -> bool {
     let text = String::from_utf8_lossy(text).to_ascii_lowercase();
     names.any(|name| text.contains(name))

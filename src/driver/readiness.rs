@@ -62,7 +62,7 @@ impl PgDatabase {
             let message = lasting_error(&failed).map(str::to_owned);
             receiver_error = Some(message.ok_or_else(|| error::sql(failed))?);
         }
-        // A trial start would run this command, which can have effects or ask a person.
+        // A trial start would run this command, which can have side effects or prompt the operator.
         let passphrase = session.setting("ssl_passphrase_command").await.map_err(error::sql)?;
         let is_silent = passphrase.is_none_or(|command| command.is_empty());
         // Only standbys restart automatically, and one may wait for weeks with the same files.
@@ -87,7 +87,8 @@ impl PgDatabase {
         Ok(Installation { replaced, receiver_error, defect, databases })
     }
 
-    /// Why a restart with the installed programs and preloaded libraries would fail.
+    /// Returns the error with which a restart would fail, given the installed programs and
+    /// preloaded libraries.
     async fn installed_server_error(&self, try_start: bool) -> Result<Option<String>> {
         let (dir, major) = (self.binaries.dir(), self.binaries.major());
         let error = match Binaries::check(&dir, Some(major), &self.user).await {

@@ -1,7 +1,8 @@
-//! Files beside the data directory: the durable record of the member, and what runs.
+//! Reads and writes the durable member record and the run state, which are stored outside the data
+//! directory.
 //!
-//! Owns their format. The record is replaced atomically and synced before a step goes on; one that
-//! cannot be read is an error, never "none": the member would forget its promises.
+//! The record is replaced atomically and synced before a step continues. An unreadable record is an
+//! error and is never treated as absent, because the member would forget its promises.
 
 use std::path::PathBuf;
 
@@ -15,8 +16,8 @@ use crate::error::{self, Result};
 use crate::{PgDatabase, blocking};
 
 impl PgDatabase {
-    /// Reads a file about the data that is there, and whose data that is. What cannot be read, or is
-    /// about other data, is nothing.
+    /// Reads a JSON file that describes the current data, and returns it with the data's system
+    /// identifier. A file that is invalid or describes other data is treated as absent.
     pub(super) async fn read_about_data<T: DeserializeOwned>(
         &self,
         path: PathBuf,
@@ -32,8 +33,8 @@ impl PgDatabase {
         let path = self.settings.record_file();
         let read = blocking(move || {
             let bytes = files::read_if_exists(&path)?;
-            // A daemon that died before it had synced the exchange of names leaves a record that
-            // is only seen: the next one acts on it, so it has to outlive the machine first.
+            // If the previous daemon died before syncing the rename, the record is visible but not
+            // durable. Sync it before acting on it.
             if bytes.is_some() {
                 files::sync_file(&path)?;
                 files::sync_parent(&path)?;
@@ -67,7 +68,7 @@ impl PgDatabase {
         let path = self.settings.record_file();
         let bytes = to_json(record)?;
         let owner = self.owner.clone();
-        // Also where the disk is full: without it an end could not be proven.
+        // This must work on a full disk too, or the end of an epoch could not be proven.
         self.record_turn
             .write(move || reserve::write_twin(&path, &bytes, true, &owner))
             .await?
@@ -78,18 +79,19 @@ impl PgDatabase {
         let path = self.settings.run_file();
         let bytes = to_json(run)?;
         let owner = self.owner.clone();
-        // In turn: one that was given up on a slow disk must not land on a later one.
+        // Serialize the writes: a canceled one on a slow disk must not overwrite a later one.
         self.run_turn
             .write(move || reserve::write_twin(&path, &bytes, false, &owner))
             .await?
             .map_err(error::file)
     }
 
-    /// What runs under the guard `guard`, if that was remembered.
+    /// Reads the run state, if one was saved for `guard`.
     pub(super) async fn read_run(&self, guard: &GuardId) -> Option<RunState> {
         let path = self.settings.run_file();
         let bytes = blocking(move || files::read_if_exists(&path)).await.ok()?.ok()??;
-        // Not synced, so it may be torn after a crash of the machine; then nothing runs either.
+        // The file is not synced, so it may be torn after a host crash. In that case nothing is
+        // running either.
         serde_json::from_slice(&bytes).ok().filter(|run: &RunState| run.guard == *guard)
     }
 }

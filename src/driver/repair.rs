@@ -1,8 +1,7 @@
-//! Settings that somebody changed by hand are put right.
+//! Reverts manual changes to managed settings.
 //!
-//! Owns when that is done here, and when it is left to others: who confirms commits is never put
-//! right in passing, since walsenders that have seen another setting must be begun anew, and a
-//! barrier has to follow. That is what confirming a configuration does.
+//! `synchronous_standby_names` is never repaired here. Walsenders that have seen another value must
+//! be restarted, and a barrier must follow. Confirming the synchronous configuration does both.
 
 use quorate_agent::driver::{Error, UpkeepDuty};
 use quorate_agent::steps::NAMES_CHANGED;
@@ -18,7 +17,7 @@ use crate::error::{self, Result};
 use crate::{PgDatabase, blocking, lock};
 
 impl PgDatabase {
-    /// Makes the files of the running server what they have to be. Returns what could not be done.
+    /// Restores the running server's configuration files. Returns an alarm if that fails.
     pub(super) async fn put_right(
         &self,
         session: &mut Session,
@@ -53,7 +52,8 @@ impl PgDatabase {
                     Some(run) => self.taken_over_role(run).await,
                     None => None,
                 };
-                // A primary is confirmed after it was taken over.
+                // A reattached primary gets its settings when its synchronous configuration is
+                // confirmed.
                 let Some(role) = role else { return Ok(()) };
                 self.files(role, self.standby_sync(), &duty.spec).await?
             }
@@ -64,7 +64,8 @@ impl PgDatabase {
             .await?
             .map_err(error::start)?;
         if !status.in_recovery {
-            // What is in force is not what was written: it is confirmed anew, or was just written.
+            // The value in effect differs from the written one: it is being confirmed again, or was
+            // just written.
             if status.synchronous_standby_names != last.settings.synchronous.render() {
                 return Ok(());
             }
@@ -76,17 +77,17 @@ impl PgDatabase {
         if !changed.is_nothing() || lock(&self.memory).life.reload_due {
             self.reconfigure(session, &last).await?;
         }
-        // What the operator asks for may have changed in the right way.
+        // The cluster configuration may have changed legitimately.
         let mut role = last.settings.role.clone();
         if let Role::Standby { name, .. } = &mut role {
-            // What private names are made of may have been learned since.
+            // The secret for private names may have arrived since.
             let (member, names) = (&self.settings.member, &self.settings.keyring.names);
             *name = names.of(member, *name != member.as_str());
         }
         if let Role::Standby { host, addresses, .. } = &mut role
             && !lock(&self.memory).life.following.as_ref().is_some_and(Following::streams)
         {
-            // Its primary may have moved to another address.
+            // The primary may have moved to another address.
             *addresses = self.addresses_of(host).await;
         }
         let wanted = self.files(role, last.settings.synchronous.clone(), &duty.spec).await?;

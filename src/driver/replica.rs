@@ -1,7 +1,7 @@
-//! Data directories, and following a primary: initdb and follow.
+//! Inspects and initializes the data directory, and makes a standby follow its upstream.
 //!
-//! Owns the single questions to other members. What is made of the answers is for
-//! `crate::agent::steps::source`.
+//! Also implements the individual queries to other members. `crate::agent::steps::source` evaluates
+//! their results.
 
 use std::time::{Duration, Instant};
 
@@ -26,7 +26,7 @@ use quorate_postgres::sql::Session;
 use quorate_postgres::{files, history, initdb, volume, wal};
 use quorate_types::{Epoch, Lsn, SystemId, Timeline};
 
-/// How long a reload may take to reach our session.
+/// Timeout for a reload to reach the agent's session.
 const RELOAD: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(2);
 
@@ -57,8 +57,8 @@ impl PgDatabase {
         Ok(match found {
             DataDirectory::Present(_) if incomplete => Data::Incomplete,
             DataDirectory::Present(control) => Data::Present { system_id: control.system_id },
-            // The end of the process between the two renames of a replacement leaves the only data
-            // aside: that is no member without data.
+            // A crash between the two renames of a replacement leaves the only data set aside. Such
+            // a member must not count as empty.
             DataDirectory::Absent | DataDirectory::Empty if incomplete || aside => Data::Incomplete,
             DataDirectory::Absent | DataDirectory::Empty => Data::Empty,
             DataDirectory::Foreign { why } => {
@@ -80,12 +80,12 @@ impl PgDatabase {
         self.prepare().await?;
         let begun = self.load_record().await?.is_some_and(|r| r.data == DataMark::Initialising);
         if let (true, Data::Present { system_id }) = (begun, self.inspect().await?) {
-            // It gets its name as the last step of all: this is our own, finished, and only its
-            // record was not written.
+            // The rename is the last step of initialization, so this is our own finished directory.
+            // Only the record was not written.
             return Ok(system_id);
         }
         let settings = &self.settings;
-        // What it runs with at first: the least that a standby of it must have is set by this.
+        // The initial settings determine the minimum values that its standbys must have.
         let role = Role::Sealed { promised: Epoch(0) };
         let files = self.files(role, self.standby_sync(), spec).await?;
         let control = initdb::create(
@@ -127,7 +127,7 @@ impl PgDatabase {
         Ok(())
     }
 
-    /// Refuses where what runs may have turned to a timeline that the duty's lineage lacks.
+    /// Fails if the running server may have switched to a timeline outside the duty's lineage.
     async fn refuse_astray(&self, duty: &FollowDuty) -> Result<()> {
         let wal = self.settings.layout.wal_dir();
         let bytes = self.segment_bytes().await?;
@@ -183,7 +183,7 @@ impl PgDatabase {
         let mut connection = quorate_postgres::conf::connection(self.encrypts_only());
         let known = self.addresses_of(&host).await;
         if !known.is_empty() {
-            // The name once for each, as in the walreceiver's connection string.
+            // Repeat the host name for each address, as in the walreceiver's connection string.
             host = vec![host.as_str(); known.len()].join(",");
             let known: Vec<String> = known.iter().map(ToString::to_string).collect();
             connection.insert("hostaddr".to_owned(), known.join(","));
@@ -246,8 +246,8 @@ impl source::Asker for PgDatabase {
     }
 }
 
-/// Waits until the session shows the settings of a standby of `epoch`. The startup process is told
-/// by the same signal of the postmaster.
+/// Waits until the session shows the settings of a standby of `epoch`. The same postmaster signal
+/// notifies the startup process.
 async fn await_follow(session: &mut Session, epoch: Epoch) -> Result<()> {
     let sql = "SELECT current_setting('quorate.role', true) AS role, \
                current_setting('quorate.epoch', true) AS epoch";

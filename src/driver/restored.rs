@@ -1,4 +1,4 @@
-//! Restored data in the place of the member's: see [`quorate_postgres::restored`].
+//! Replaces the member's data directory with restored data. See [`crate::postgres::restored`].
 
 use quorate_agent::driver::Error;
 use quorate_host::clock::{BootClock, Clock};
@@ -49,7 +49,7 @@ impl PgDatabase {
         self.refuse_running()?;
         self.turning.ended().await?;
         let (layout, user) = (self.settings.layout.clone(), self.user.clone());
-        // It goes on where nobody waits for it any more.
+        // The swap completes even if the caller is canceled.
         let turning = self.turning.begin();
         let done = blocking(move || {
             let _turning = turning;

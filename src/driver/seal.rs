@@ -1,4 +1,4 @@
-//! Sealing the running standby, and reading where its log ends.
+//! Seals the running standby and determines the end of its WAL.
 
 use std::time::Duration;
 
@@ -19,10 +19,10 @@ use crate::error::{self, Result};
 use crate::server::{Beside, Server};
 use crate::{PgDatabase, blocking, lock};
 
-/// For how long a standby that does not come to rest is watched whether it works.
+/// Sampling period for deciding whether a standby that is still replaying makes progress.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// The lineage of a timeline, from its history; `None` is the history of a first timeline.
+/// Builds a timeline's lineage from its history. `None` stands for the history of a first timeline.
 pub(super) fn lineage(timeline: Timeline, history: Option<&History>) -> Lineage {
     history.map_or_else(|| Lineage::root(timeline.epoch()), History::lineage)
 }
@@ -30,7 +30,7 @@ pub(super) fn lineage(timeline: Timeline, history: Option<&History>) -> Lineage 
 impl PgDatabase {
     pub(super) async fn seal(&self, promise: Epoch, spec: &ClusterSpec) -> Result<Position> {
         self.running()?;
-        // Settings of a follower must not land after the seal's.
+        // Pending follower settings must not overwrite those of the seal.
         lock(&self.memory).life.settled = None;
         let beside = Beside { database: self, spec };
         let mut session = self.take_worker();
@@ -71,8 +71,9 @@ impl PgDatabase {
         Ok(damage.map(|damage| damage.to_string()))
     }
 
-    /// Refuses where the server may have turned to a timeline after `own` without a record of it. Promoted, it would read
-    /// a half-written segment of that, and name it as an ancestor whose log its standbys cannot get. A start puts both right.
+    /// Fails if the server may have switched to a timeline after `own` without having any record of
+    /// it. If promoted, it would read a half-written segment of that timeline and list it as an
+    /// ancestor whose WAL its standbys cannot get. A restart fixes both.
     async fn refuse_half_turned(&self, own: Timeline) -> Result<()> {
         let wal = self.settings.layout.wal_dir();
         match blocking(move || history::newest(&wal)).await? {
@@ -95,12 +96,12 @@ impl PgDatabase {
         Ok(())
     }
 
-    /// Whether a standby that does not come to rest is still at work. Where that cannot be looked
-    /// at, what it says of itself is believed.
+    /// Checks whether a standby that is still replaying makes progress. If its processes cannot be
+    /// inspected, its own status is trusted.
     pub(super) async fn gets_on(&self, status: &StandbyStatus) -> bool {
         let Some(postmaster) = self.postmaster_pid().await else { return false };
         let pgdata = self.settings.layout.pgdata.clone();
-        // It can wait for the file system.
+        // The lookup can block on the file system.
         let disk = tokio::time::timeout(LOOK, blocking(move || Device::of(&pgdata))).await;
         let disk = disk.ok().and_then(Result::ok).and_then(std::result::Result::ok).flatten();
         replay::gets_on(status, postmaster, disk, LOOK).await.unwrap_or(true)
@@ -122,7 +123,7 @@ mod tests {
     fn histories_become_lineages() {
         assert_eq!(lineage(Timeline(4), None), Lineage::root(Epoch(4)));
         assert_eq!(parse(5, "1\t0/100\tx\n3\t0/200\tx\n"), [(1, 0), (3, 0x100), (5, 0x200)]);
-        // Timeline 3 began at 0x300 and was left at 0x200: it owns nothing.
+        // Timeline 3 started at 0x300 and was left at 0x200, so it owns no WAL.
         assert_eq!(parse(5, "1\t0/300\tx\n3\t0/200\tx\n"), [(1, 0), (5, 0x200)]);
     }
 }

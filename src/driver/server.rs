@@ -1,7 +1,6 @@
-//! The running PostgreSQL as the steps of a change of leadership see it.
+//! Implements the failover step traits for a real PostgreSQL.
 //!
-//! Owns the way from their single calls to those of `crate::postgres`. In which order they come is for
-//! `crate::agent::steps`.
+//! Each call maps to `crate::postgres`. `crate::agent::steps` defines the order of the calls.
 
 use std::time::Duration;
 
@@ -25,22 +24,22 @@ use crate::error::{self, Result};
 use crate::member_slot::Need;
 use crate::{PgDatabase, blocking, lock};
 
-/// A session with the server, and the files of its log.
+/// A session with the server, plus access to its WAL files.
 pub struct Server<'a> {
     session: &'a mut Session,
     layout: &'a Layout,
     user: &'a OsUser,
-    /// Whose it is, if it is more than a server alone.
+    /// The member's database, unless this is a standalone server.
     database: Option<&'a PgDatabase>,
 }
 
 impl<'a> Server<'a> {
-    /// The server at the other end of `session`, which runs as `user` with its files at `layout`.
+    /// Wraps the server behind `session`, which runs as `user` with its files at `layout`.
     pub fn new(session: &'a mut Session, layout: &'a Layout, user: &'a OsUser) -> Self {
         Self { session, layout, user, database: None }
     }
 
-    /// The one of `database`.
+    /// Wraps the server of `database`.
     pub(super) fn of(session: &'a mut Session, database: &'a PgDatabase) -> Self {
         let (layout, user) = (&database.settings.layout, &database.user);
         Self { database: Some(database), ..Self::new(session, layout, user) }
@@ -139,7 +138,7 @@ impl steps::Server for Server<'_> {
     }
 }
 
-/// Whether the server answers, and gives no session.
+/// Checks whether the server responded but rejected the session.
 fn keeps_out(error: &connect::Error) -> bool {
     matches!(error, connect::Error::Server { .. } | connect::Error::TooManyConnections(_))
 }
@@ -157,7 +156,7 @@ impl steps::Checkpoints for CheckpointSession {
     }
 }
 
-/// What the driver does beside its server, with what the operator asks for now.
+/// Implements the step driver for a member's database and the current cluster configuration.
 pub(super) struct Beside<'a> {
     pub database: &'a PgDatabase,
     pub spec: &'a ClusterSpec,

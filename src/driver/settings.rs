@@ -1,7 +1,5 @@
-//! What a member's database is told about itself: taken from the configuration once.
-//!
-//! Owns the translation of a `[[member]]` into the places, users and limits of one instance.
-//! Imports the configuration, nothing else of the node.
+//! Per-member database settings: the paths, users and limits of one instance, derived once from a
+//! `[[member]]` section.
 
 use std::path::PathBuf;
 
@@ -12,80 +10,74 @@ use quorate_types::{ClusterName, MemberName};
 
 use crate::keyring::Keyring;
 
-/// Our superuser: the one that `initdb` makes.
+/// The superuser that `initdb` creates.
 pub const SUPERUSER: &str = "postgres";
-/// The user of walreceivers and base backups.
+/// Role for walreceivers and base backups.
 pub const REPLICATION_USER: &str = "quorate_replication";
-/// The user of `pg_rewind`, and of our questions to another member.
+/// Role for `pg_rewind` and for queries to other members.
 pub const REWIND_USER: &str = "quorate_rewind";
 
-/// Why a member's settings cannot be used.
+/// Error in a member's settings.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A password file cannot be used.
+    /// A password file is unusable.
     #[error("{0}")]
     Password(quorate_config::Problem),
-    /// A password is not one that works everywhere.
     #[error("the password of {user} must be one line of 1 to 512 bytes without control characters")]
-    PasswordContent {
-        /// Whose.
-        user: &'static str,
-    },
-    /// A user cannot be used.
+    PasswordContent { user: &'static str },
+    /// A role name is invalid.
     #[error(transparent)]
     Login(#[from] credentials::Error),
-    /// A path cannot be used.
+    /// A path is invalid.
     #[error(transparent)]
     Layout(#[from] layout::Error),
-    /// The program that is to be the guard is not known.
     #[error("the path of this program is not known: {0}")]
     Program(std::io::Error),
 }
 
-/// Everything that a member's database needs to know. It holds passwords, and shows none.
+/// Settings of a member's database. They include passwords, which are never displayed.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// The cluster.
     pub cluster: ClusterName,
-    /// The member.
     pub member: MemberName,
     /// `listen_addresses` of PostgreSQL.
     pub listen_addresses: String,
-    /// Its port.
     pub port: u16,
     /// PGDATA, sockets, logs and password files of PostgreSQL.
     pub layout: Layout,
     /// Directory of the member's durable record and of the password file for PostgreSQL's
     /// programs.
     pub state_dir: PathBuf,
-    /// Directory of the guard: socket, lock, record, and what runs under it.
+    /// Directory for the guard's socket, lock and record, and for the run state.
     pub guard_dir: PathBuf,
-    /// Directory of PostgreSQL's programs; `None` means that they are searched for.
+    /// Directory of PostgreSQL's programs; `None` to search for them.
     pub bin_dir: Option<PathBuf>,
-    /// User that PostgreSQL runs as; `None` means `postgres` under root, else ourselves.
+    /// OS user that PostgreSQL runs as. `None` means `postgres` when running as root, otherwise the
+    /// current user.
     pub run_as: Option<String>,
-    /// Whom we connect as, and what else is made of the secret of the nodes.
+    /// Credentials derived from the node secret.
     pub keyring: Keyring,
-    /// Whether a process tree may run that nothing in the kernel ends for certain.
+    /// Whether a process tree may run without kernel-enforced fencing.
     pub best_effort: bool,
-    /// So many replaced data directories are kept aside.
+    /// Maximum number of replaced data directories to keep.
     pub aside_count_max: usize,
-    /// So many bytes of them are kept.
+    /// Maximum total size of the replaced data directories.
     pub aside_bytes_max: u64,
-    /// The address that moves with the primary, and where this machine has it.
+    /// Virtual IP of the primary, and its interface on this host.
     pub virtual_address: Option<quorate_config::VirtualAddress>,
-    /// Programs that are told of the member's role.
+    /// Programs that are notified of the member's role.
     pub hooks: quorate_config::Hooks,
-    /// The configuration file of the node, where it says where backups are: new data can come from there.
+    /// Path of the node's configuration file, if it configures backups that a clone can use.
     pub backups: Option<PathBuf>,
     /// The program that becomes the guard when it is run as `<program> guard ...`.
     pub guard_program: PathBuf,
 }
 
-/// Whom `member` connects as. Reads password files where some are given.
+/// Returns the credentials of the internal roles of `member`. Reads password files if any are
+/// configured.
 ///
 /// # Errors
-/// A password cannot be used. The error names the key and never the content.
+/// A password is unusable. The error names the option, never the password.
 pub fn credentials(
     config: &quorate_config::Config,
     member: &quorate_config::Member,
@@ -104,11 +96,12 @@ pub fn credentials(
 }
 
 impl Settings {
-    /// The settings of `member`; `secret` is the one that the nodes share, and `names` what the private
-    /// names of standbys are made of. Reads password files where some are given; touches nothing else.
+    /// Builds the settings of `member`. `secret` is the shared node secret, and `names` is the
+    /// secret from which private standby names are derived. Reads password files if any are
+    /// configured, and touches nothing else.
     ///
     /// # Errors
-    /// A password or a path cannot be used. The error names the key and never the content.
+    /// A password or a path is unusable. The error names the option, never the password.
     pub fn from_config(
         config: &quorate_config::Config,
         member: &quorate_config::Member,
@@ -154,7 +147,7 @@ impl Settings {
         self.state_dir.join("superuser.pgpass")
     }
 
-    /// The superuser's password file for a hook, for as long as that runs.
+    /// The superuser's password file for a hook. It exists only while the hook runs.
     pub(super) fn hook_passfile(&self) -> PathBuf {
         self.state_dir.join("hook.pgpass")
     }
@@ -164,7 +157,7 @@ impl Settings {
         self.state_dir.join("member.json")
     }
 
-    /// What runs under the guard.
+    /// The file that holds the run state.
     pub(super) fn run_file(&self) -> PathBuf {
         self.guard_dir.join("run.json")
     }

@@ -1,7 +1,7 @@
-//! What the running PostgreSQL says of the operator's part of its files, and whether it still lets
-//! anybody in with it.
+//! Checks the operator's settings on the running PostgreSQL after a reload, including that new
+//! sessions still work.
 //!
-//! Owns the way back: a part that it does not take is taken back at once.
+//! Rejected settings are rolled back at once.
 
 use quorate_agent::driver::Error;
 use quorate_postgres::conf;
@@ -16,9 +16,8 @@ use crate::settings_trial::{ServerSettings, Verdict};
 use crate::{PgDatabase, STATEMENT, lock};
 
 impl PgDatabase {
-    /// Asks PostgreSQL what it says of a part that it has read for the first time, and whether it
-    /// still takes connections with it. One that it does not take is taken back at once, by the
-    /// session that is still held.
+    /// Checks newly loaded settings for file errors, and that the server still accepts connections.
+    /// Rejected settings are rolled back at once, using the session that is still open.
     pub(super) async fn check_running(
         &self,
         session: &mut Session,
@@ -32,15 +31,15 @@ impl PgDatabase {
         let verdict = lock(&self.memory).trial.check(running, found, locked_out);
         let Some(verdict) = verdict else { return Ok(()) };
         self.go_back(running, verdict).await?;
-        // The same once more, by which it is known when: the next look waits for that.
+        // Reload again to get a timestamp, which the next check waits for.
         let asked_us = session.reload_at().await.map_err(error::sql)?;
         lock(&self.memory).life.reloaded_us = asked_us;
         Ok(())
     }
 
-    /// Takes a part back that the running server does not take. That needs no session, and goes on
-    /// where nobody waits for it any more: with a part that refuses every new session it could not
-    /// be begun anew.
+    /// Rolls back settings that the running server rejects. This needs no session and completes
+    /// even if the caller is canceled, because it could not be retried while the settings block
+    /// every new session.
     async fn go_back(&self, running: &ServerSettings, verdict: Verdict) -> Result<()> {
         let guard = self.running()?;
         warn!(why = %verdict.why, "PostgreSQL refuses settings: the last good ones stay");
@@ -66,8 +65,8 @@ impl PgDatabase {
         done.map_err(|e| Error::Machine(format!("settings were not taken back: {e}")))?
     }
 
-    /// Takes a part back with which no session can be had at all, so that nothing else could be
-    /// asked of the server: the session that looked at it first was lost before it was done.
+    /// Rolls back settings that block all sessions. This is needed if the session that first
+    /// checked them was lost before it finished.
     pub(super) async fn unlock(&self) -> Result<()> {
         let running = {
             let memory = lock(&self.memory);
@@ -81,8 +80,8 @@ impl PgDatabase {
         }
     }
 
-    /// Why no new session can be had while an old one works: a library that every session loads
-    /// first is not there, say.
+    /// Returns why new sessions fail although an existing one works, for example a missing session
+    /// preload library.
     async fn locked_out(&self, running: &ServerSettings) -> Result<Option<Verdict>> {
         match Connection::open_as_client(&self.target(), STATEMENT).await {
             Err(connect::Error::Server { message, .. }) => {
@@ -103,16 +102,16 @@ impl PgDatabase {
         }
     }
 
-    /// Notes what PostgreSQL says of the files that are there, before others are written: that is
-    /// no fault of theirs.
+    /// Records the errors in the current files before new ones are written, so that the new
+    /// settings are not blamed for them.
     pub(super) async fn note_remarks(&self, session: &mut Session) -> Result<()> {
         let found = self.remarks(session).await?;
         lock(&self.memory).trial.note_before(&found);
         Ok(())
     }
 
-    /// What PostgreSQL says of the files that are there, without what only warns: a rule that
-    /// cannot match, such as one for TLS where that is off, is taken all the same.
+    /// Returns PostgreSQL's errors for the current files, without warnings. A rule that cannot
+    /// match, such as a TLS rule while TLS is off, is still accepted.
     async fn remarks(&self, session: &mut Session) -> Result<Vec<FileError>> {
         let found = settings_view::file_errors(session, self.binaries.major()).await;
         let mut found = found.map_err(error::sql)?;

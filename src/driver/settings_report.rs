@@ -1,6 +1,7 @@
-//! What a member reports of its settings: what runs, what waits for a restart, what is refused.
+//! Builds a member's settings report: the revision in effect, pending restarts and rejected
+//! settings.
 //!
-//! Owns the questions to the running server. What is good is remembered on the way.
+//! Settings that prove good are saved along the way.
 
 use std::time::{Duration, Instant};
 
@@ -16,15 +17,15 @@ use crate::error::{self, Result};
 use crate::settings_trial::{Good, ServerSettings};
 use crate::{PgDatabase, blocking, lock};
 
-/// The command that sets something on one member alone.
+/// The command that changes a setting on a single member.
 const BY_SYSTEM: &str = "ALTER SYSTEM";
-/// How long a reload may take to be seen by a session. Measured: 3 to 12 ms.
+/// Timeout for a session to see a reload. Measured: 3 to 12 ms.
 const RELOAD: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(5);
 
 impl PgDatabase {
-    /// What the running server has of the specification, and what it says to it. Remembers what is
-    /// good.
+    /// Reports which cluster settings the running server has applied or rejected, and saves
+    /// known-good settings.
     pub(super) async fn settings_report(
         &self,
         session: &mut Session,
@@ -34,7 +35,7 @@ impl PgDatabase {
         let mut report = SettingsReport { major: self.binaries.major(), ..Default::default() };
         let running = {
             let memory = lock(&self.memory);
-            // What is written and not read yet is not what it runs with.
+            // Settings that were written but not reloaded are not in effect.
             let read = memory.life.installed.as_ref().filter(|_| !memory.life.reload_due);
             read.map(Files::server_settings)
         };
@@ -42,7 +43,7 @@ impl PgDatabase {
         self.load_kept().await?;
         let news = lock(&self.memory).trial.answered(&wanted, &running);
         if news {
-            // This data has started.
+            // The server has started from this data.
             self.save_kept(|kept| kept.given_up = None).await?;
         }
         self.await_loaded(session).await?;
@@ -59,7 +60,7 @@ impl PgDatabase {
         self.check_running(session, &running).await?;
         let good = {
             let memory = lock(&self.memory);
-            // What a restart does not change waits for none.
+            // A setting that a restart would not change is not pending.
             let waits = report.pending.iter().any(|p| p.first.is_empty()) || memory.life.reload_due;
             memory.trial.report(&wanted, &running, !waits, &mut report)
         };
@@ -73,8 +74,8 @@ impl PgDatabase {
         Ok(report.bounded())
     }
 
-    /// Waits until this session has read the files that were written last: what waits for a restart
-    /// is known by each session for itself.
+    /// Waits until this session has loaded the latest files, because each session tracks pending
+    /// restarts separately.
     async fn await_loaded(&self, session: &mut Session) -> Result<()> {
         let asked_us = lock(&self.memory).life.reloaded_us;
         let begun = Instant::now();
@@ -87,7 +88,7 @@ impl PgDatabase {
         Ok(())
     }
 
-    /// Settings that a start had to raise above what the operator wants.
+    /// Returns the settings that had to be raised above the configured values at startup.
     async fn raised(&self, running: &ServerSettings) -> Result<Vec<PendingSetting>> {
         let path = self.settings.layout.pgdata.join(conf::FLOOR_FILE);
         let text = blocking(move || files::read_if_exists(&path)).await?.map_err(error::file)?;
@@ -109,18 +110,18 @@ impl PgDatabase {
         Ok(pending.collect())
     }
 
-    /// Why it is not known whether PostgreSQL takes the operator's part, for a person.
+    /// Returns why the operator's settings could not be validated, for display.
     pub(super) fn untried_settings(&self, duty: &UpkeepDuty) -> Option<String> {
         lock(&self.memory).trial.unknown(&ServerSettings::of(&duty.spec)).map(str::to_owned)
     }
 
-    /// What PostgreSQL refused of the operator's part, for a person.
+    /// Returns why PostgreSQL rejected the operator's settings, for display.
     pub(super) fn refused_settings(&self, duty: &UpkeepDuty) -> Option<String> {
         lock(&self.memory).trial.verdict(&ServerSettings::of(&duty.spec)).map(|v| v.why)
     }
 
-    /// Whether a standby's replay has stopped since the primary runs with more than this server: only
-    /// a restart helps, which raises what is too low (PostgreSQL manual, section 27.4.3).
+    /// Checks whether a standby's replay has paused because a setting is lower than on the primary.
+    /// Only a restart, which raises the setting, fixes that (PostgreSQL manual, section 27.4.3).
     pub(super) async fn starved_of_settings(
         &self,
         session: &mut Session,
@@ -142,8 +143,8 @@ impl PgDatabase {
     }
 }
 
-/// A setting that waits for a restart. One that ALTER SYSTEM has changed is no part of the
-/// specification: with it a restart can be the last.
+/// Converts a setting that is pending a restart. One changed by ALTER SYSTEM is not in the cluster
+/// configuration, and the server may fail to restart with it.
 fn pending(found: settings_view::Pending) -> PendingSetting {
     let settings_view::Pending { name, running, wanted, by_system } = found;
     let first = match by_system {
@@ -153,7 +154,7 @@ fn pending(found: settings_view::Pending) -> PendingSetting {
     PendingSetting { name, running, wanted, first }
 }
 
-/// Settings of the specification that are Quorate's by now.
+/// Returns the configured parameters that Quorate now manages itself.
 fn overruled(wanted: &ServerSettings) -> impl Iterator<Item = PendingSetting> + use<'_> {
     wanted.parameters.iter().filter_map(|(name, value)| {
         let former = quorate_config::former_reason(name)?;
@@ -167,9 +168,9 @@ fn overruled(wanted: &ServerSettings) -> impl Iterator<Item = PendingSetting> + 
     })
 }
 
-/// Alarms for settings that no restart puts into force.
+/// Returns alarms for settings that no restart would apply.
 pub(super) fn held_alarms(report: &SettingsReport) -> impl Iterator<Item = Alarm> + use<'_> {
-    // Those of ALTER SYSTEM have one alarm of their own.
+    // ALTER SYSTEM settings have their own alarm.
     let held = report.pending.iter().filter(|p| !p.first.is_empty());
     held.filter(|p| !p.first.starts_with(BY_SYSTEM)).map(|p| {
         let text = format!("{} stays {}, and not {}: {}", p.name, p.running, p.wanted, p.first);

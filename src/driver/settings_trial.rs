@@ -1,12 +1,12 @@
-//! Which part of the operator's settings is tried, good, refused or dead.
+//! State machine that validates the operator's settings and falls back to the last known-good ones.
 //!
-//! Owns that judgement and what is remembered for it: it does no I/O, and reads no clock. A part is
-//! refused by its form, by `postgres -C`, by what PostgreSQL says of its files after a reload and had not
-//! said before, or by experiment: the server died twice before it answered, with last words in its log,
-//! and another part made it answer.
+//! It does no I/O and reads no clock. Settings are rejected by a syntax check, by `postgres -C`, by
+//! a new file error after a reload, or by experiment: the server exited twice with a fatal error
+//! before it accepted connections, and then started with other settings.
 //!
-//! A reload does not prove a part: with `ssl = on` and no certificate it only logs, and the next
-//! start fails. So the part of the last start that was answered is kept beside it.
+//! A reload does not prove that settings are good. With `ssl = on` and no certificate it only logs
+//! an error, but the next start fails. The settings of the last successful start are therefore
+//! saved as well.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -16,14 +16,14 @@ use quorate_domain::state::ClusterSpec;
 use quorate_postgres::settings_view::FileError;
 use serde::{Deserialize, Serialize};
 
-/// So often in a row a server has to die with new settings until the last good ones are tried.
+/// Consecutive failed starts with new settings after which the last known-good ones are tried.
 const DEATHS_MAX: u32 = 2;
-/// So many parts with which it died are remembered.
+/// Maximum number of remembered settings that failed to start.
 const DEAD_MAX: usize = 4;
-/// How often a part that was refused before its use is judged anew.
+/// Interval at which settings that were rejected before use are validated again.
 const JUDGE_AGAIN: Duration = Duration::from_secs(20);
 
-/// What PostgreSQL reads of a specification.
+/// The operator's settings: the parts of the cluster configuration that PostgreSQL reads.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ServerSettings {
     pub parameters: BTreeMap<String, String>,
@@ -37,7 +37,7 @@ impl ServerSettings {
         Self { parameters, hba, ident }
     }
 
-    /// The parameter that a message names; empty where it names none.
+    /// Returns the parameter that `message` mentions, or an empty string.
     pub(super) fn named(&self, message: &str) -> String {
         let words = |c: char| !(c.is_ascii_alphanumeric() || "_.$".contains(c));
         let message = message.to_ascii_lowercase();
@@ -47,13 +47,13 @@ impl ServerSettings {
     }
 }
 
-/// A part that PostgreSQL ran with, with nothing waiting for a restart.
+/// Settings that PostgreSQL ran with while no restart was pending.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Good {
     pub revision: u64,
     #[serde(rename = "operator")]
     pub settings: ServerSettings,
-    /// What PostgreSQL said of its files all the same.
+    /// File errors that PostgreSQL reported despite accepting the settings.
     #[serde(default)]
     remarks: BTreeSet<String>,
 }
@@ -64,29 +64,28 @@ impl Good {
     }
 }
 
-/// What is remembered on disk.
+/// Persistent validation state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Kept {
-    /// The last part that a running server took.
+    /// Last settings that a running server accepted.
     #[serde(default)]
     pub good: Option<Good>,
-    /// The last part that a postmaster was started with, and answered. Its revision is 0 where that
-    /// is not known.
+    /// Last settings with which a postmaster started successfully. The revision is 0 if unknown.
     #[serde(default)]
     started: Option<Good>,
-    /// The data directory that was given up last since PostgreSQL did not start from it, until a
-    /// server has answered: by the inode of its `global`, which no copy has in common with it.
+    /// Data directory that was last discarded because PostgreSQL failed to start from it. Cleared
+    /// once a server responds. It is identified by the inode of `global`, which no clone shares.
     #[serde(default)]
     pub given_up: Option<u64>,
 }
 
-/// A part with which a server died before it answered.
+/// Settings with which the server exited before it accepted connections.
 #[derive(Debug, Clone)]
 struct Death {
     settings: ServerSettings,
-    /// How often since a server answered.
+    /// Number of failures since a server last responded.
     times: u32,
-    /// Its last words.
+    /// The last fatal error.
     words: String,
 }
 
@@ -97,45 +96,46 @@ impl Death {
     }
 }
 
-/// Why a part is not taken.
+/// Reason for rejecting settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Verdict {
     pub setting: String,
     pub why: String,
 }
 
-/// What is known of the operator's parts.
+/// Validation state of the operator's settings.
 #[derive(Default)]
 pub(super) struct SettingsTrial {
-    /// What is on disk, once it was looked for.
+    /// Persistent state, once loaded.
     pub kept: Option<Kept>,
-    /// Whether the last server was killed: it had no last words, and what it said before is not why.
+    /// Whether the last server was killed. If so it logged no fatal error, and earlier errors are
+    /// not the cause.
     pub killed: bool,
-    /// The part last judged before use, and the verdict.
+    /// Settings last validated before use, and the rejection, if any.
     judged: Option<(ServerSettings, Option<Verdict>)>,
-    /// When that was.
+    /// Time of that validation.
     judged_at: Option<Instant>,
-    /// The part of which it could not be found out, and why not.
+    /// Settings whose validation did not complete, and the reason.
     unknown: Option<(ServerSettings, String)>,
-    /// A part that PostgreSQL was seen to refuse.
+    /// Settings that a running or starting PostgreSQL rejected.
     refused: Option<(ServerSettings, Verdict)>,
-    /// What the tree was started with.
+    /// Settings that the server was started with.
     started_with: Option<ServerSettings>,
-    /// With what it died since it answered last.
+    /// Failed starts since the server last responded.
     deaths: Vec<Death>,
-    /// The part whose files PostgreSQL was asked about after a reload, and what it said.
+    /// Settings that were checked after a reload, and the file errors found.
     checked: Option<(ServerSettings, BTreeSet<String>)>,
-    /// What it said of the files right before another part was written.
+    /// File errors that existed just before new settings were written.
     before: BTreeSet<String>,
 }
 
-/// What is known.
+/// Queries.
 impl SettingsTrial {
     fn good(&self) -> Option<&Good> {
         self.kept.as_ref()?.good.as_ref()
     }
 
-    /// Parts that worked once, the best first.
+    /// Returns other settings that have worked before, best first.
     pub(super) fn others<'a, 'w>(
         &'a self,
         wanted: &'w ServerSettings,
@@ -144,7 +144,7 @@ impl SettingsTrial {
         kept.filter(move |good| good.settings != *wanted)
     }
 
-    /// `wal_level` of the running server, by what it was started with; `None` where that is not known.
+    /// Returns the `wal_level` that the running server was started with, if known.
     pub(super) fn running_level(&self) -> Option<String> {
         let kept = || self.kept.as_ref()?.started.as_ref().map(|started| &started.settings);
         let started = self.started_with.as_ref().or_else(kept)?;
@@ -160,13 +160,13 @@ impl SettingsTrial {
         self.refused.as_ref().is_some_and(|(refused, _)| refused == settings)
     }
 
-    /// The part to go back to from one that is refused.
+    /// Returns the settings to fall back to if `wanted` is rejected.
     fn way_back(&self, wanted: &ServerSettings) -> Option<&Good> {
         let usable = |g: &&Good| self.death(&g.settings).is_none() && !self.is_refused(&g.settings);
         self.others(wanted).find(usable)
     }
 
-    /// Why this part is not to be used, as far as known without asking.
+    /// Returns the known reason not to use these settings, without querying PostgreSQL.
     pub(super) fn verdict(&self, wanted: &ServerSettings) -> Option<Verdict> {
         if let Some((refused, verdict)) = &self.refused
             && refused == wanted
@@ -181,28 +181,28 @@ impl SettingsTrial {
         self.judged.as_ref().filter(|(judged, _)| judged == wanted).and_then(|(_, v)| v.clone())
     }
 
-    /// Why it could not be found out whether PostgreSQL takes this part.
+    /// Returns why the validation of these settings did not complete.
     pub(super) fn unknown(&self, wanted: &ServerSettings) -> Option<&str> {
         self.unknown.as_ref().filter(|(of, _)| of == wanted).map(|(_, why)| why.as_str())
     }
 }
 
-/// Before a part is used.
+/// Validation before use.
 impl SettingsTrial {
-    /// Whether the verdict from before its use may have changed: what was missing on this node can
-    /// have been installed since.
+    /// Checks whether a rejection should be reevaluated. A missing file may have been installed on
+    /// this node since.
     pub(super) fn is_stale(&self, wanted: &ServerSettings, now: Instant) -> bool {
         let refused = self.judged.as_ref().is_some_and(|(j, v)| j == wanted && v.is_some());
         let again = |at| now.saturating_duration_since(at) >= JUDGE_AGAIN;
         refused && self.judged_at.is_none_or(again)
     }
 
-    /// Whether there is a verdict from before its use.
+    /// Checks whether these settings were validated before use.
     pub(super) fn is_judged(&self, wanted: &ServerSettings) -> bool {
         self.judged.as_ref().is_some_and(|(judged, _)| judged == wanted)
     }
 
-    /// Takes the verdict from before its use. Returns why it is refused, where that is news.
+    /// Records the result of a validation before use. Returns the reason for a new rejection.
     pub(super) fn judge(
         &mut self,
         wanted: &ServerSettings,
@@ -215,9 +215,9 @@ impl SettingsTrial {
         news.map(|verdict| verdict.why)
     }
 
-    /// The part that the files are to have, once `wanted` was judged or could not be. `None` is what lies
-    /// in them; `installed` what they were last made from. What is not found out is no approval: then
-    /// they stay as they are.
+    /// Chooses the settings to write, after the validation of `wanted` has completed or failed.
+    /// `installed` is what the files were last written from, and `None` means their current
+    /// content. An incomplete validation is not an approval, so the files then stay unchanged.
     pub(super) fn choose(
         &mut self,
         wanted: &ServerSettings,
@@ -228,7 +228,7 @@ impl SettingsTrial {
         self.unknown = why.map(|why| (wanted.clone(), why));
         if self.verdict(wanted).is_none() {
             let ran = self.good().is_some_and(|good| good.settings == *wanted);
-            // Where no other part has ever worked there is nothing to stay with.
+            // If no other settings have ever worked, there is nothing to keep.
             let first = installed.is_none() && self.way_back(wanted).is_none();
             if self.unknown.is_none() || ran || first {
                 self.unknown = None;
@@ -242,14 +242,14 @@ impl SettingsTrial {
     }
 }
 
-/// Starts and deaths.
+/// Starts and failed starts.
 impl SettingsTrial {
-    /// The tree is started with this.
+    /// Records a start with these settings.
     pub(super) fn begin(&mut self, settings: ServerSettings) {
         (self.started_with, self.killed, self.checked) = (Some(settings), false, None);
     }
 
-    /// The tree died before it answered, and its last words blame what it was started with.
+    /// Records a failed start whose fatal error points to the settings.
     pub(super) fn count_death(&mut self, words: String) {
         let Some(settings) = self.started_with.clone() else { return };
         match self.deaths.iter_mut().find(|d| d.settings == settings) {
@@ -263,26 +263,28 @@ impl SettingsTrial {
         }
     }
 
-    /// Whether settings can be why the tree died: another part is left to try.
+    /// Checks whether the settings may have caused the failed start, that is, whether others are
+    /// left to try.
     pub(super) fn may_be_to_blame(&self) -> bool {
         let Some(died) = &self.started_with else { return false };
         let times = |o: &ServerSettings| {
             self.deaths.iter().find(|d| d.settings == *o).map_or(0, |d| d.times)
         };
-        // The last death is counted when the next start begins.
+        // The last failure is counted only when the next start begins.
         times(died) + 1 < DEATHS_MAX && self.others(died).next().is_some()
             || self.others(died).any(|g| times(&g.settings) < DEATHS_MAX)
     }
 
-    /// The server answers, and runs with `running`. Returns whether what is kept has changed.
+    /// Records that the server responds and runs with `running`. Returns whether the persistent
+    /// state has changed.
     pub(super) fn answered(&mut self, wanted: &Good, running: &ServerSettings) -> bool {
         let settled = self.settle(running);
         let given_up = self.kept.as_ref().is_some_and(|kept| kept.given_up.is_some());
         self.note_answer(wanted) || settled || given_up
     }
 
-    /// A server that answers with what it was started with, after others died with other parts, has
-    /// shown which of them are wrong. Returns whether what is kept has changed.
+    /// Rejects the settings that failed to start, now that a start with other settings has
+    /// succeeded. Returns whether the persistent state has changed.
     fn settle(&mut self, running: &ServerSettings) -> bool {
         if self.started_with.as_ref() != Some(running) {
             return false;
@@ -294,7 +296,7 @@ impl SettingsTrial {
             if let Some(kept) = &mut self.kept
                 && kept.good.as_ref().is_some_and(|good| good.settings == death.settings)
             {
-                // A reload took it, and no start does.
+                // They survived a reload, but fail at startup.
                 kept.good = kept.started.clone().filter(|s| s.settings != death.settings);
                 changed = true;
             }
@@ -303,7 +305,7 @@ impl SettingsTrial {
         changed
     }
 
-    /// Notes that what the tree was started with has answered. Returns whether that is news.
+    /// Records the settings of a successful start. Returns whether they have changed.
     fn note_answer(&mut self, wanted: &Good) -> bool {
         let Some(settings) = self.started_with.clone() else { return false };
         let Some(kept) = &mut self.kept else { return false };
@@ -320,21 +322,21 @@ impl SettingsTrial {
     }
 }
 
-/// What the running server says.
+/// Checks on the running server.
 impl SettingsTrial {
-    /// Whether it was asked what it says of this part.
+    /// Checks whether these settings were verified on the running server.
     pub(super) fn is_checked(&self, running: &ServerSettings) -> bool {
         self.checked.as_ref().is_some_and(|(of, _)| of == running)
     }
 
-    /// Notes what it says of the files that are there, before others are written: that is no fault of
-    /// theirs.
+    /// Records the errors in the current files before new ones are written, so that the new
+    /// settings are not blamed for them.
     pub(super) fn note_before(&mut self, found: &[FileError]) {
         self.before = found.iter().map(FileError::text).collect();
     }
 
-    /// Takes what it says of a part that it has read for the first time, and why it takes no connections
-    /// with it. Returns why that part is to be taken back.
+    /// Records the file errors and any lockout for newly loaded settings. Returns the reason to
+    /// roll them back.
     pub(super) fn check(
         &mut self,
         running: &ServerSettings,
@@ -348,7 +350,7 @@ impl SettingsTrial {
         locked_out.or(new.map(|f| Verdict { why: f.text(), setting: f.setting }))
     }
 
-    /// It refuses this part. Returns the one to go back to.
+    /// Records that the server rejects these settings. Returns the ones to fall back to.
     pub(super) fn refuse(
         &mut self,
         running: &ServerSettings,
@@ -358,14 +360,14 @@ impl SettingsTrial {
         self.way_back(running).map(|good| good.settings.clone())
     }
 
-    /// Whether this part can be why no session can be had, and there is another.
+    /// Checks whether these settings may be blocking all sessions while a fallback exists.
     pub(super) fn may_lock_out(&self, running: &ServerSettings) -> bool {
         let worked = self.is_checked(running) && !self.is_refused(running);
         !worked && self.way_back(running).is_some()
     }
 
-    /// Says in `report` what of `wanted` runs and what is refused. Returns the part to keep as good, where
-    /// that is news; `settled` is whether nothing waits for a reload or a restart.
+    /// Fills `report` with the revision in effect and any rejection of `wanted`. Returns new
+    /// known-good settings to save. `settled` is whether no reload or restart is pending.
     pub(super) fn report(
         &self,
         wanted: &Good,

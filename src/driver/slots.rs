@@ -1,7 +1,7 @@
-//! The slots of the running PostgreSQL.
+//! Replication slots of the running PostgreSQL.
 //!
-//! Owns the slot for the archive, and the single calls by which `crate::agent::steps::slots` keeps those
-//! of the other members.
+//! Manages the archive slot, and implements the calls with which `crate::agent::steps::slots`
+//! maintains the other members' slots.
 
 use std::time::Duration;
 
@@ -17,11 +17,11 @@ use crate::archive::Wanted;
 use crate::member_slot::Need;
 use crate::{PgDatabase, awake, lock};
 
-/// How long the release of dead rows may take.
+/// Timeout for releasing a slot's `xmin`.
 const RELEASE: Duration = Duration::from_secs(1);
 
-/// What is to be done with the slot that keeps WAL for the archive. `end` is up to where it can move.
-/// Where there is no room nothing is kept.
+/// Chooses the action for the slot that retains WAL for the archive. `end` is the highest LSN that
+/// it can advance to. On a full disk nothing is retained.
 fn step_for_archive(
     slot: Option<&Slot>,
     wanted: Wanted,
@@ -36,7 +36,7 @@ fn step_for_archive(
             target(slot, end, Some(&from)).map_or(Step::Leave, Step::Advance)
         }
         (None, Wanted::From(_)) if !out_of_space => Step::Make,
-        // Also where it is not known yet what is owed: this slot may keep the only copy.
+        // This includes unknown archive progress: the slot may retain the only copy.
         _ => Step::Leave,
     }
 }
@@ -50,7 +50,7 @@ fn reserved_prefix(name: &str) -> Alarm {
     Alarm::about(AlarmCode::SlotHoldsWal, format!("reserved name {name}"), text)
 }
 
-/// The slots of the server, by one session.
+/// Slot operations on one session.
 struct Kept<'a> {
     database: &'a PgDatabase,
     session: &'a mut Session,
@@ -97,8 +97,8 @@ impl slots::Slots for Kept<'_> {
 }
 
 impl PgDatabase {
-    /// Makes, moves, releases and drops the slots of the other members. `replay` is a standby's own
-    /// position, `None` on a primary.
+    /// Creates, advances, releases and drops the other members' slots. `replay` is a standby's
+    /// replay LSN, or `None` on a primary.
     pub(super) async fn keep_slots(
         &self,
         session: &mut Session,
@@ -116,8 +116,9 @@ impl PgDatabase {
         }
     }
 
-    /// PostgreSQL keeps what is not archived yet on the primary alone. A standby would remove it, and
-    /// have nothing to hand over after the loss of that; a primary would as soon as it is a standby.
+    /// Maintains the archive slot. PostgreSQL retains unarchived WAL only on the primary. A standby
+    /// would remove it and have nothing to backfill after a failover, and so would a former primary
+    /// once it is a standby.
     async fn keep_for_archive(
         &self,
         session: &mut Session,
@@ -128,7 +129,8 @@ impl PgDatabase {
         let slot = status.slots.get(ARCHIVE);
         let end = replay.or(status.flush);
         if slot.is_some() {
-            // After that position was read: it may be of a timeline that was not known at the last look.
+            // Reread it after reading the LSN, which may be on a timeline that was unknown at the
+            // last check.
             self.read_note().await;
         }
         let wanted = lock(&self.memory).archive.wanted(end.unwrap_or_default());
@@ -152,8 +154,9 @@ impl PgDatabase {
         Ok(())
     }
 
-    /// On a primary an unused slot stays where it is, for a member that comes back. One that streams
-    /// from another standby needs only what is behind where it is now.
+    /// Advances the slots of members that stream from another standby, which need only the WAL
+    /// after their current LSN. Otherwise an unused slot on a primary stays in place for a
+    /// returning member.
     pub(super) async fn advance_slots(
         &self,
         members: &[(MemberName, Lsn)],
@@ -195,7 +198,7 @@ mod tests {
     fn what_may_be_the_only_copy_for_the_archive_is_kept() {
         let (unused, lost) = (slot(), Slot { wal_status: Some("lost".into()), ..slot() });
         let (from, end) = (Wanted::From(Lsn(15 * MIB)), Some(Lsn(20 * MIB)));
-        // slot, what is wanted, out of room, what is done
+        // Slot, retention, out of space, expected action.
         let table = [
             (Some(&unused), Wanted::Unknown, false, Step::Leave),
             (Some(&lost), Wanted::Unknown, false, Step::Leave),

@@ -1,7 +1,7 @@
-//! The operator's part of PostgreSQL's files: which one they get, and what is remembered of it.
+//! Selects the operator's settings for PostgreSQL's files from the cluster configuration.
 //!
-//! Owns the questions whether PostgreSQL takes a part before it is used, and the file in which the last
-//! good ones are kept. What follows from the answers is `settings_trial`.
+//! Validates settings with PostgreSQL before use, and stores the last known-good ones in a file.
+//! The settings validator decides what follows from the results.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,8 +17,8 @@ use crate::error::{self, Result};
 use crate::settings_trial::{Kept, ServerSettings, Verdict};
 use crate::{PgDatabase, blocking, lock};
 
-/// How long a part may be judged: an upkeep has less than twice as long. A start has to wait no
-/// longer than that it is a failover sooner.
+/// Validation timeouts. A maintenance round has less than twice the first. At startup the timeout
+/// is shorter, so that the wait does not cause a failover.
 const JUDGE: Duration = Duration::from_secs(5);
 const JUDGE_AT_START: Duration = Duration::from_secs(2);
 
@@ -27,8 +27,9 @@ impl PgDatabase {
         self.settings.state_dir.join("settings.json")
     }
 
-    /// The operator's part for the files: what the specification says where PostgreSQL takes it, else
-    /// the last good one. What is not found out is no approval: then the files stay as they are.
+    /// Returns the operator's settings to write: those of `spec` if PostgreSQL accepts them,
+    /// otherwise the last known-good ones. An incomplete validation is not an approval, so the
+    /// files then stay unchanged.
     pub(super) async fn server_settings(&self, spec: &ClusterSpec) -> Result<ServerSettings> {
         let wanted = ServerSettings::of(spec);
         self.load_kept().await?;
@@ -39,8 +40,8 @@ impl PgDatabase {
         self.judged(wanted, due, JUDGE).await
     }
 
-    /// The same for a start, which neither fails nor waits for long to find something out. What was
-    /// refused is not judged anew.
+    /// Returns the operator's settings for a start, which neither fails nor waits long for
+    /// validation. Rejected settings are not validated again.
     pub(super) async fn server_settings_at_start(
         &self,
         spec: &ClusterSpec,
@@ -80,8 +81,8 @@ impl PgDatabase {
         }
     }
 
-    /// The operator's part that the running server has. No other part is judged or taken: that is
-    /// never on the way of a seal or a promotion.
+    /// Returns the operator's settings that the running server has. No others are validated or
+    /// applied, so a seal or a promotion never waits for that.
     pub(super) async fn server_settings_in_force(
         &self,
         spec: &ClusterSpec,
@@ -89,7 +90,7 @@ impl PgDatabase {
         if let Some(files) = &lock(&self.memory).life.installed {
             return Ok(files.server_settings());
         }
-        // Taken over: it is told by what lies in the file.
+        // After a reattach, the file shows which settings are in effect.
         self.load_kept().await?;
         let wanted = ServerSettings::of(spec);
         let (written, text) = self.written(wanted.clone()).await?;
@@ -104,7 +105,8 @@ impl PgDatabase {
         })
     }
 
-    /// What lies in the file, with rules where they have the right form; and the file.
+    /// Returns the parameters on disk, with the rules of `wanted` if they are well formed, and the
+    /// raw file.
     async fn written(&self, wanted: ServerSettings) -> Result<(ServerSettings, Vec<u8>)> {
         let path = self.settings.layout.pgdata.join("quorate.spec.conf");
         let text = blocking(move || files::read_if_exists(&path)).await?.map_err(error::file)?;
@@ -118,8 +120,8 @@ impl PgDatabase {
         Ok((settings, text))
     }
 
-    /// Judges a part before it is used, once. PostgreSQL is asked only where its parameters differ
-    /// from those in the files.
+    /// Validates settings once before use. Runs PostgreSQL only if the parameters differ from those
+    /// in the files.
     async fn judge(&self, wanted: &ServerSettings) -> Result<()> {
         {
             let trial = &lock(&self.memory).trial;
@@ -129,7 +131,7 @@ impl PgDatabase {
         }
         let mut verdict = form_problem(wanted);
         if verdict.is_none() && self.settings.layout.pgdata.join("PG_VERSION").exists() {
-            // Before there is a data directory there is nothing to ask with.
+            // Validation by PostgreSQL needs a data directory.
             let path = self.settings.layout.pgdata.join("quorate.spec.conf");
             let installed = blocking(move || files::read_if_exists(&path)).await?;
             let installed = installed.map_err(error::file)?;
@@ -169,7 +171,7 @@ impl PgDatabase {
         }
         let path = self.good_file();
         let bytes = blocking(move || files::read_if_exists(&path)).await?.map_err(error::file)?;
-        // What cannot be read is as good as nothing: it is made again.
+        // An invalid file is treated as absent, and is written again.
         let kept = bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok());
         lock(&self.memory).trial.kept = Some(kept.unwrap_or_default());
         Ok(())
@@ -180,7 +182,7 @@ impl PgDatabase {
         change(&mut kept);
         let bytes = serde_json::to_vec_pretty(&kept).map_err(|e| Error::Failed(e.to_string()))?;
         let (path, owner) = (self.good_file(), self.owner.clone());
-        // Rules of access can hold a password.
+        // Access rules can contain a password.
         blocking(move || files::write_atomic(&path, &bytes, 0o600, &owner))
             .await?
             .map_err(error::file)?;
@@ -189,7 +191,7 @@ impl PgDatabase {
     }
 }
 
-/// What is wrong with the form of a part: what could not even be written.
+/// Checks the syntax of settings. Returns a rejection if they cannot be rendered.
 fn form_problem(settings: &ServerSettings) -> Option<Verdict> {
     if let Err(e) = conf::render_operator(&settings.parameters) {
         let why = e.to_string();
@@ -213,8 +215,7 @@ fn form_problem(settings: &ServerSettings) -> Option<Verdict> {
     Some(Verdict { setting: "ident".to_owned(), why: ident.to_string() })
 }
 
-/// Whether a start has to look for settings that are lower than the data allows: what is known
-/// without asking PostgreSQL.
+/// Checks, without running PostgreSQL, whether any setting may be lower than the data requires.
 pub(super) fn may_be_too_low(
     floor: &BTreeMap<&'static str, u64>,
     settings: &ServerSettings,
@@ -239,9 +240,8 @@ pub(super) fn may_be_too_low(
     })
 }
 
-/// For the agent's other parts.
 impl Files {
-    /// The operator's part of these files.
+    /// Returns the operator's settings in these files.
     pub(super) fn server_settings(&self) -> ServerSettings {
         ServerSettings {
             parameters: self.settings.operator.clone(),
@@ -250,7 +250,7 @@ impl Files {
         }
     }
 
-    /// The same with another part of the operator's.
+    /// Replaces the operator's settings in these files.
     pub(super) fn with_server_settings(mut self, settings: ServerSettings, major: u32) -> Self {
         self.rules.slot_sync = conf::syncs_slots(major, &settings.parameters);
         self.settings.operator = settings.parameters;

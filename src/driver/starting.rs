@@ -1,8 +1,8 @@
-//! A start that takes long: whether it gets on, and what PostgreSQL said last.
+//! Detects a stalled start and reports PostgreSQL's last log message.
 //!
-//! Owns the judgement. Replay can take hours, and works all the while. A server that waits for log
-//! that nobody has, or for a file that does not answer, would wait for ever. Nothing is done about it
-//! here: the data may be whole, and the way out is a person's to choose.
+//! Replay can take hours, but does work throughout. A server that waits for WAL that no member has,
+//! or for a hung file, would wait forever. This module only reports the stall: the data may be
+//! intact, and the operator must choose the remedy.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -12,54 +12,54 @@ use quorate_postgres::activity;
 use crate::survey::{LogMarks, first_news_of, news_of};
 use crate::{PgDatabase, blocking, lock};
 
-/// So long may nothing be done.
+/// Time without progress after which a start counts as stalled.
 const STILL: Duration = Duration::from_secs(30);
-/// It works where its processes take this part of a processor. One that waits for log looks for it
-/// ten times a second, which takes far less.
+/// A server is working if its processes use at least one CPU divided by this number. A server that
+/// waits for WAL polls ten times a second, which uses far less.
 const SHARE: u64 = 50;
-/// Looks are so far apart: in a shorter time one tick would be much.
+/// Minimum interval between samples. Over a shorter one, a single tick would be significant.
 const APART: Duration = Duration::from_secs(4);
-/// After this time without an answer of that kind it is not known to start any more.
+/// Time after the last "starting" response for which the server is still assumed to be starting.
 const FRESH: Duration = Duration::from_secs(10);
-/// How long a clock tick of the kernel is.
+/// Length of a kernel clock tick.
 const TICK: Duration = Duration::from_millis(10);
-/// So much of a line is told.
+/// Maximum number of characters reported from a log line.
 const CHARS_MAX: usize = 250;
 
-/// What is known of a start.
+/// Progress of a server start.
 #[derive(Debug, Default)]
 pub(super) struct Watch {
-    /// When the server last said that it starts, and first.
+    /// Times of the latest and the first "starting" response.
     told: Option<(Instant, Instant)>,
-    /// What its processes had done at the last look.
+    /// Last load sample and its time.
     seen: Option<(Instant, Load)>,
-    /// When they were last seen to work.
+    /// Time of the last observed progress.
     moved: Option<Instant>,
 }
 
-/// What the processes of a server have done.
+/// Work done by a server's processes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Load {
-    /// Clock ticks on a processor.
+    /// CPU time, in clock ticks.
     cpu: u64,
-    /// Whether one of them waits for a disk.
+    /// Whether any process is waiting for disk I/O.
     for_disk: bool,
 }
 
 impl Watch {
-    /// The server says that it starts.
+    /// Records a "starting" response.
     pub(super) fn starts(&mut self) {
         let now = Instant::now();
         self.told = Some((now, self.told.map_or(now, |(_, first)| first)));
     }
 
-    /// For how long it starts, as far as that is known.
+    /// Returns how long the server has been starting, if it still is.
     fn lasts(&self, now: Instant) -> Option<Duration> {
         let (last, first) = self.told?;
         (now.duration_since(last) < FRESH).then(|| now.duration_since(first))
     }
 
-    /// Takes in a look. Returns for how long nothing was done.
+    /// Records a sample. Returns the time since the last progress.
     fn note(&mut self, load: Load, now: Instant) -> Duration {
         if self.seen.is_some_and(|(at, _)| now.duration_since(at) < APART) {
             return self.still(now);
@@ -67,7 +67,7 @@ impl Watch {
         let works = self.seen.is_none_or(|(at, before)| {
             let ticks = now.duration_since(at).as_millis() / TICK.as_millis();
             let done = load.cpu.checked_sub(before.cpu);
-            // Less than before: there are other processes.
+            // A lower total means that the set of processes has changed.
             done.is_none_or(|done| u128::from(done.saturating_mul(SHARE)) >= ticks.max(1))
         });
         self.seen = Some((now, load));
@@ -83,7 +83,7 @@ impl Watch {
 }
 
 impl PgDatabase {
-    /// Says how it is where a start does not get on for long.
+    /// Describes the start if it has stalled.
     pub(super) async fn stuck_start(&self) -> Option<String> {
         let now = Instant::now();
         let lasts = lock(&self.memory).life.starting.lasts(now);
@@ -109,7 +109,7 @@ impl PgDatabase {
     }
 }
 
-/// What the children of the postmaster have done; `None` where the kernel does not tell.
+/// Sums the load of the postmaster's children. Returns `None` if the kernel does not provide it.
 fn load(postmaster: i32) -> Option<Load> {
     let mut load = Load { cpu: 0, for_disk: false };
     for child in activity::children(postmaster).ok()? {
@@ -121,13 +121,13 @@ fn load(postmaster: i32) -> Option<Load> {
     Some(load)
 }
 
-/// What says nothing of the start: clients are told so, and we ourselves ten times a second; and where the
-/// log goes on.
+/// Log messages that say nothing about the start: rejected connections (the agent tries ten times a
+/// second) and log redirection notices.
 const NOISE: [&str; 3] =
     ["the database system is ", "redirecting log output", "Future log output will appear"];
 
-/// The last message in the logs since `marks`, from its level on. Where much was written to them that says
-/// nothing, it stands before that.
+/// Returns the last relevant log message since `marks`, starting at its severity. If noise fills
+/// the end of the logs, the beginning is searched instead.
 fn last_line(dir: &Path, marks: &LogMarks) -> Option<String> {
     let last = |news: Vec<String>| {
         let lines = news.iter().flat_map(|text| text.lines()).filter_map(message);
@@ -137,7 +137,7 @@ fn last_line(dir: &Path, marks: &LogMarks) -> Option<String> {
     last(news_of(dir, marks)).or_else(|| last(first_news_of(dir, marks)))
 }
 
-/// A line of a text log without its prefix, which can be anything.
+/// Strips the arbitrary prefix from a text log line.
 fn message(line: &str) -> Option<&str> {
     let (before, _) = line.split_once(":  ")?;
     let level = before.rfind(|c: char| !c.is_ascii_uppercase()).map_or(0, |at| at + 1);
@@ -152,7 +152,7 @@ mod tests {
     fn replay_works_and_waiting_does_not() {
         let begun = Instant::now();
         let after = |s: u64| begun + Duration::from_secs(s);
-        // Ticks in each five seconds, whether it waits for a disk, and whether it stands still.
+        // Ticks per five seconds, whether it waits for disk I/O, whether it has stalled.
         for (ticks, for_disk, stands) in [
             (400, false, false),
             (10, false, false),
@@ -166,7 +166,7 @@ mod tests {
                 still = watch.note(Load { cpu: 7 + look * ticks, for_disk }, after(5 * look));
             }
             assert_eq!(still >= STILL, stands, "{ticks} {for_disk}");
-            // Whoever works again is waited for again.
+            // New progress resets the stall timer.
             assert_eq!(watch.note(Load { cpu: 9_999, for_disk }, after(65)), Duration::ZERO);
         }
     }

@@ -1,4 +1,5 @@
-//! Room on the member's disks, what is kept aside, and what PostgreSQL says of the want of room.
+//! Measures free disk space and set-aside data directories, finds autostart units, and scans the
+//! server log for disk-full and fatal errors.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Seek, SeekFrom};
@@ -20,42 +21,41 @@ use tracing::{debug, warn};
 use crate::error::{self, Result};
 use crate::{PgDatabase, blocking, lock};
 
-/// How often is looked for what would start a server beside us: there may be hundreds of units to
-/// read.
+/// Interval between scans for anything that would start a competing server. There may be hundreds
+/// of units to read.
 const STARTERS_EVERY: Duration = Duration::from_secs(60);
-/// How much of each log is read.
+/// Maximum number of bytes read from each log file.
 const LOG_BYTES_MAX: u64 = 64 << 10;
-/// What the C library and PostgreSQL say where there is no room.
+/// Disk-full messages of the C library and PostgreSQL.
 const NO_SPACE: &[&[u8]] = &[b"No space left on device", b"Disk quota exceeded"];
 
-/// How long each log was.
+/// Size of each log file at an earlier time.
 pub(super) type LogMarks = BTreeMap<PathBuf, u64>;
 
-/// What is under way, and what was found. A look that hangs keeps its mark, so that no second one
-/// begins.
+/// Flags of the scans in progress, and their cached results. A hung scan keeps its flag set, so
+/// that no second one starts.
 #[derive(Default)]
 pub(super) struct Surveyor {
     looking: AtomicBool,
     walking: AtomicBool,
-    /// Sizes of what is kept aside.
+    /// Sizes of the set-aside directories.
     sizes: Mutex<BTreeMap<PathBuf, u64>>,
     seeking: AtomicBool,
-    /// What would start a server beside us.
     sought: Mutex<Sought>,
-    /// Whether data that waits for its adoption is looked at.
+    /// Whether data that awaits adoption is being inspected.
     pub(super) adopting: AtomicBool,
 }
 
-/// What would start a server beside us.
+/// Cached result of the scan for anything that would start a competing server.
 #[derive(Debug, Default)]
 struct Sought {
-    /// When it was looked for last.
+    /// Time of the last scan.
     at: Option<Instant>,
-    /// How often it was forgotten.
+    /// Number of times that the result was invalidated.
     round: u64,
-    /// What turns each off.
+    /// Step that disables each finding.
     steps: Vec<String>,
-    /// Why it is not known whether there is more, if so.
+    /// Error that left the last scan incomplete, if any.
     unclear: Option<String>,
 }
 
@@ -64,7 +64,8 @@ impl Sought {
         self.at.is_none_or(|at| at.elapsed() >= STARTERS_EVERY)
     }
 
-    /// What was found by a look that began in `round`. What cannot be found out takes nothing back.
+    /// Stores the result of a scan that started in `round`. A failed scan keeps the earlier
+    /// findings.
     fn take(&mut self, round: u64, found: std::result::Result<Vec<String>, String>) {
         if round != self.round {
             return;
@@ -78,14 +79,14 @@ impl Sought {
 }
 
 impl Surveyor {
-    /// Forgets what would start a server beside us: it was changed by us.
+    /// Invalidates the autostart scan after Quorate has changed the units.
     pub(super) fn forget_starters(&self) {
         let mut sought = lock(&self.sought);
         *sought = Sought { round: sought.round + 1, ..Sought::default() };
     }
 }
 
-/// Clears a mark, also where the work fails.
+/// Clears a scan's in-progress flag on drop, even if the scan fails.
 pub(super) struct Mark(Arc<Surveyor>, fn(&Surveyor) -> &AtomicBool);
 
 impl Mark {
@@ -113,7 +114,7 @@ impl PgDatabase {
         let found = blocking(move || {
             let _mark = mark;
             let disks = disks(&layout);
-            // Beside data only: an empty place must stay empty.
+            // Create the reserve file only next to data: an empty directory must stay empty.
             let has_data = layout.pgdata.join("PG_VERSION").exists();
             if has_data
                 && disks.level() > Level::Critical
@@ -151,8 +152,8 @@ impl PgDatabase {
         })
     }
 
-    /// What is known of what would start a server beside us. It is looked for beside everything
-    /// else: files that others than us may make are not worth the reading of room.
+    /// Returns the cached autostart findings, and refreshes them in the background. Files that
+    /// others can create must not delay the disk space check.
     fn seek(&self) -> (Vec<String>, Option<String>) {
         let (due, round) = {
             let sought = lock(&self.surveyor.sought);
@@ -171,8 +172,7 @@ impl PgDatabase {
         (sought.steps.clone(), sought.unclear.clone())
     }
 
-    /// Counts what is kept aside, beside everything else: it can take minutes, and is done once for
-    /// a list.
+    /// Measures the set-aside directories in the background, once per list. This can take minutes.
     fn walk(&self, aside: &[aside::Aside]) {
         if aside.is_empty() {
             return;
@@ -191,7 +191,7 @@ impl PgDatabase {
         }));
     }
 
-    /// Notes how long the logs are before a start.
+    /// Records the sizes of the log files before a start.
     pub(super) async fn mark_logs(&self) -> Result<()> {
         let dir = self.settings.layout.log_dir.clone();
         let marks = blocking(move || log_sizes(&dir)).await?;
@@ -206,17 +206,17 @@ impl PgDatabase {
     }
 }
 
-/// The file systems of the data directory, and of `pg_wal` where that is another one.
+/// Measures the file system of the data directory, and that of `pg_wal` if it differs.
 fn disks(layout: &Layout) -> Disks {
     let device = |path: &Path| std::fs::metadata(path).map(|m| m.dev()).ok();
-    // Before there is data, its place counts.
+    // If there is no data yet, measure its future location.
     let place = nearest(&layout.pgdata);
     let wal = layout.wal_dir();
     let other = device(&wal).is_some_and(|d| device(place) != Some(d));
     Disks { data: space(place).ok(), wal: space(&wal).ok().filter(|_| other) }
 }
 
-/// The nearest directory upwards that is there.
+/// Returns the nearest existing ancestor of `path`, or `path` itself.
 pub(super) fn nearest(path: &Path) -> &Path {
     path.ancestors().find(|at| at.exists()).unwrap_or(Path::new("/"))
 }
@@ -230,22 +230,23 @@ fn log_sizes(dir: &Path) -> LogMarks {
     entries.filter_map(size).collect()
 }
 
-/// Whether the want of room is in what the logs have grown by since `marks`.
+/// Checks whether a disk-full error was logged since `marks`.
 fn said_no_space(dir: &Path, marks: &LogMarks) -> bool {
     log_sizes(dir).into_iter().any(|(path, now)| {
         let before = marks.get(&path).copied().unwrap_or(0);
-        // Also one that was cut off and begun anew.
+        // A file that has shrunk was truncated, so read it from the start.
         let from = if now < before { 0 } else { before };
         now > from && appended(&path, from, now).is_ok_and(|text| speaks_of_space(&text))
     })
 }
 
-/// What was written to text logs since `marks`, those that were written to last at the end.
+/// Returns the end of what was appended to each text log since `marks`, most recently modified file
+/// last.
 pub(super) fn news_of(dir: &Path, marks: &LogMarks) -> Vec<String> {
     news_from(dir, marks, |from, to| from.max(to.saturating_sub(LOG_BYTES_MAX)))
 }
 
-/// The same as far as it was written first, where it was much.
+/// Returns the beginning of what was appended to each text log since `marks`.
 pub(super) fn first_news_of(dir: &Path, marks: &LogMarks) -> Vec<String> {
     news_from(dir, marks, |from, _| from)
 }
@@ -268,8 +269,8 @@ fn news_from(dir: &Path, marks: &LogMarks, begin: impl Fn(u64, u64) -> u64) -> V
     news.into_iter().map(|(_, text)| text).collect()
 }
 
-/// Why PostgreSQL gave up, by what its logs have grown by since `marks`. Words that name who said
-/// them count for more than those that do not.
+/// Finds PostgreSQL's last fatal error logged since `marks`. Messages that identify their sender
+/// take precedence.
 pub(super) fn said_last(dir: &Path, marks: &LogMarks, mark: &str) -> Option<Words> {
     let mut last: Option<Words> = None;
     for (path, now) in log_sizes(dir) {
@@ -285,12 +286,12 @@ pub(super) fn said_last(dir: &Path, marks: &LogMarks, mark: &str) -> Option<Word
     last
 }
 
-/// The end of what was written to a log from `from` on.
+/// Reads the end of what was appended to a log since offset `from`.
 fn appended(path: &Path, from: u64, to: u64) -> std::io::Result<Vec<u8>> {
     part(path, from.max(to.saturating_sub(LOG_BYTES_MAX)))
 }
 
-/// A part of a log that begins there.
+/// Reads a bounded chunk of a log at offset `from`.
 fn part(path: &Path, from: u64) -> std::io::Result<Vec<u8>> {
     let mut file = std::fs::File::open(path)?;
     file.seek(SeekFrom::Start(from))?;
@@ -346,7 +347,7 @@ mod tests {
         assert_eq!(known(), (1, false, false), "also a find is not looked for each time");
         lock(&surveyor.sought).take(0, Err("denied".to_owned()));
         assert_eq!(known(), (1, true, false));
-        // We have turned it off while somebody looked.
+        // Autostart was disabled while a scan was running.
         surveyor.forget_starters();
         lock(&surveyor.sought).take(0, Ok(vec!["a step".to_owned()]));
         assert_eq!(known(), (0, false, true));

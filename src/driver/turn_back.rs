@@ -1,8 +1,8 @@
-//! The rewind of a diverged data directory.
+//! Runs `pg_rewind` on a diverged data directory.
 //!
-//! Owns that it is always known how far a rewind was: it runs in a task of its own, which ends what
-//! runs once nobody waits for it, and tells by what that has printed. Its source may be gone at any
-//! moment: as long as nothing was written, that is no reason to give the data up.
+//! The rewind runs in its own task so that its progress is always known. If the caller is canceled,
+//! the task stops the program and determines the state from its output. The source can fail at any
+//! time, which is no reason to discard the data as long as nothing was written.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,12 +23,13 @@ use tracing::{info, warn};
 use crate::error::{self, Result, timed_out};
 use crate::{PgDatabase, blocking, disk_space, lock};
 
-/// How long crash recovery and a rewind may take, each.
+/// Timeout for crash recovery and for the rewind, each.
 const REWIND: Duration = Duration::from_secs(3600);
-/// How long one that nobody waits for may take to end.
+/// Timeout for a canceled rewind to finish.
 const END: Duration = Duration::from_secs(5);
 
-/// Whether the stopped data directory is being changed by a task that may outlive who began it.
+/// Tracks whether the stopped data directory is being changed by a task that may outlive its
+/// caller.
 #[derive(Clone)]
 pub(super) struct Turning(Arc<watch::Sender<bool>>);
 
@@ -39,8 +40,8 @@ impl Default for Turning {
 }
 
 impl Turning {
-    /// Waits for the end of one that was given up: until then it is not known what the data
-    /// directory is.
+    /// Waits for a canceled change to finish. Until then the state of the data directory is
+    /// unknown.
     pub(super) async fn ended(&self) -> Result<()> {
         let mut turning = self.0.subscribe();
         let ended = tokio::time::timeout(END, turning.wait_for(|turning| !turning)).await;
@@ -53,7 +54,7 @@ impl Turning {
     }
 }
 
-/// Says that the rewind has ended, however it does.
+/// Marks the change as finished on drop, whatever its outcome.
 pub(super) struct Under(Arc<watch::Sender<bool>>);
 
 impl Drop for Under {
@@ -65,14 +66,14 @@ impl Drop for Under {
 impl PgDatabase {
     /// See [`quorate_agent::driver::Database::may_rewind`].
     pub(super) async fn may_rewind(&self, duty: &FollowDuty) -> Result<()> {
-        // The record says something else once the rewind is begun.
+        // Read this now, because the record changes once the rewind starts.
         let foreign = self.load_record().await?.is_some_and(|r| r.data == DataMark::Foreign);
         lock(&self.memory).foreign = foreign;
         self.await_primary(duty, true).await.map(drop)
     }
 
-    /// See [`quorate_agent::driver::Database::prepare_rewind`]. It runs in a task as well: the copying of
-    /// WAL ends by itself, and until then nobody else touches the directory.
+    /// See [`crate::agent::driver::Database::prepare_rewind`]. This also runs in a task: copying
+    /// the WAL runs to completion, and nothing else touches the directory until then.
     pub(super) async fn prepare_rewind(&self, duty: &FollowDuty) -> Result<Option<String>> {
         self.refuse_running()?;
         self.turning.ended().await?;
@@ -103,7 +104,7 @@ impl PgDatabase {
             deadline: REWIND,
             at: BootClock.wall(),
         };
-        // Dropped with this future, which ends what runs.
+        // Dropping this future drops the sender, which stops the running program.
         let (_asked, stop) = watch::channel(());
         let turning = self.turning.begin();
         let (binaries, user, layout) =
@@ -156,8 +157,8 @@ impl PgDatabase {
         let task = tokio::spawn(async move {
             let _turning = turning;
             let outcome = rewind::turn(&binaries, &user, &layout, &job, ready, stop).await;
-            // Whoever began it may not be there any more: what it has become must not be taken for what
-            // it was.
+            // The caller may be gone. Record the change here, so that a modified directory is not
+            // mistaken for the original.
             let untouched = matches!(
                 outcome,
                 Ok(Outcome::NotRequired
@@ -165,7 +166,7 @@ impl PgDatabase {
                     | Outcome::Failed { touched: false, .. })
             );
             lock(&memory).turned = !untouched;
-            // However it ended: the member goes on with this data, or with a copy.
+            // Do this whatever the outcome: the member continues with this data or with a clone.
             give_back(&layout, &user).await;
             outcome.map_err(error::rewind)
         });
@@ -180,14 +181,14 @@ impl PgDatabase {
                 Rewound::Done
             }
             Outcome::NotBegun { reason } => Rewound::Untouched { why: reason },
-            // It was asked for because the lineages differ. That they do not, by its own judgement,
-            // means that the directory is not what it seems.
+            // The rewind was requested because the lineages differ. If `pg_rewind` disagrees, the
+            // directory is not what it appears to be.
             Outcome::NotRequired => {
                 Rewound::Impossible { why: "pg_rewind sees no divergence".to_owned() }
             }
             Outcome::Failed { reason, touched: true } => Rewound::Impossible { why: reason },
-            // Whatever it says: where its source does not answer as the primary any more, that is
-            // why, and there can be one again in a moment.
+            // If the source no longer responds as the primary, that is the cause whatever the
+            // message says, and a primary may be available again soon.
             Outcome::Failed { reason, touched: false } => match self.primary_position(duty).await {
                 Ok(_) => Rewound::Impossible { why: reason },
                 Err(error) => Rewound::Untouched { why: format!("{reason}; {error}") },
@@ -195,9 +196,9 @@ impl PgDatabase {
         })
     }
 
-    /// Why a directory with a timeline that nobody was granted is not rewound. `pg_rewind` finds
-    /// where two logs part by the numbers of their timelines: where a number of the foreign ones
-    /// was granted since, it would find the wrong place.
+    /// Returns why a directory on a timeline that was never granted cannot be rewound. `pg_rewind`
+    /// finds the divergence point by timeline ID, so it would find the wrong point if a foreign ID
+    /// has since been granted as an epoch.
     async fn doubtful(&self, duty: &FollowDuty, own: Epoch) -> Result<Option<String>> {
         let wal = self.settings.layout.wal_dir();
         let read = blocking(move || history::read(&wal, own.timeline())).await?;
@@ -214,7 +215,7 @@ impl PgDatabase {
     }
 }
 
-/// Has WAL that had to leave its disk go back there.
+/// Moves displaced WAL back to its own disk.
 async fn give_back(layout: &Layout, user: &OsUser) {
     let (layout, user) = (layout.clone(), user.clone());
     let back = blocking(move || disk_space::return_wal(&layout, &user)).await;

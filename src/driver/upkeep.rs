@@ -1,7 +1,7 @@
-//! What changes slowly and is looked after from time to time.
+//! Periodic maintenance round: slots, settings, logins and alarms.
 //!
-//! Owns the order, and the questions about commits and logical slots. Where nothing is wrong it
-//! costs two statements and the reading of a few small files.
+//! Defines the order of the tasks, and holds the checks for weak `synchronous_commit` settings and
+//! for logical slots. On a healthy server a round costs two statements and a few small file reads.
 
 use std::time::{Duration, Instant};
 
@@ -19,23 +19,23 @@ use crate::error::{self, Result};
 use crate::settings_report::held_alarms;
 use crate::{PgDatabase, awake, hazards, lock};
 
-/// How often weakened commits are looked for.
+/// Interval between checks for weak `synchronous_commit` settings.
 const WEAKENED_EVERY: Duration = Duration::from_secs(30);
-/// So many roles and databases are told of one by one.
+/// Maximum number of roles and databases that get their own alarm.
 const WEAKENED_MAX: usize = 12;
-/// So many names are listed in one text.
+/// Maximum number of names in one message.
 const NAMES_MAX: usize = 8;
 
-/// Commits that were found to be weakened, and when that was looked for.
+/// Cached result of the check for weak `synchronous_commit` settings.
 #[derive(Debug, Default)]
 pub(super) struct Weakened {
     asked: Option<Instant>,
     alarms: Vec<Alarm>,
 }
 
-/// Settings of roles and databases (PostgreSQL manual, section 53.39), and what ALTER SYSTEM or the
-/// operator's own file says. Values below `on` let a commit be acknowledged before a standby has
-/// flushed it (manual, section 20.5.1).
+/// Finds weak `synchronous_commit` values in role and database settings (PostgreSQL manual, section
+/// 53.39), ALTER SYSTEM and the operator's own file. With a value below `on`, a commit is
+/// acknowledged before a standby has flushed it (section 20.5.1).
 const WEAKENED: &str = "\
 WITH found AS (
  SELECT CASE WHEN s.setrole <> 0 THEN pg_get_userbyid(s.setrole) END AS role,
@@ -50,7 +50,8 @@ SELECT role, database, value, in_file, count(*) OVER () AS total FROM found
 WHERE lower(value) NOT IN ('on', 'true', 'yes', '1', 'remote_apply')
 ORDER BY role NULLS FIRST, database NULLS FIRST, in_file DESC";
 
-/// Logical slots, and whether standbys are to copy them. `failover` is a column since 17.
+/// Lists logical slots and whether standbys should synchronize them. The `failover` column exists
+/// since version 17.
 const LOGICAL: &str = "\
 SELECT s.slot_name, coalesce((to_jsonb(s) ->> 'failover')::boolean, false) AS failover
 FROM pg_get_replication_slots() s
@@ -86,9 +87,9 @@ impl PgDatabase {
         let settled = {
             let memory = lock(&self.memory);
             let long = memory.life.following.as_ref().is_none_or(|f| !f.is_eager(awake()));
-            // One that looks for a primary that is gone would fill its log.
+            // Rapid retries against a primary that is down would flood the server log.
             let settled = if streams || long { memory.life.settled.clone() } else { None };
-            // The operator's part may have changed since.
+            // The operator's settings may have changed since.
             let part = memory.life.installed.as_ref().map(Files::server_settings);
             match (settled, part) {
                 (Some(files), Some(part)) => {
@@ -150,8 +151,8 @@ impl PgDatabase {
         Ok(upkeep)
     }
 
-    /// Has the configuration read again. What is wrong in its files is refused by PostgreSQL, which
-    /// goes on with what it had: that is said.
+    /// Reloads the configuration. Returns any errors in the files, in which case PostgreSQL keeps
+    /// its previous values.
     pub(super) async fn reload(&self) -> Result<Option<String>> {
         self.running()?;
         let mut session = self.take_worker();
@@ -167,7 +168,7 @@ impl PgDatabase {
             let (running, wanted) = p.shown_values();
             format!("{} from {running} to {wanted}", p.name)
         };
-        // For the others a restart is not what helps.
+        // A restart would not apply the others.
         let waits = report.pending.iter().filter(|p| p.first.is_empty());
         let names: Vec<String> = waits.map(one).collect();
         if !names.is_empty() {
@@ -218,7 +219,7 @@ impl PgDatabase {
     }
 }
 
-/// A name as SQL has it, in one short line.
+/// Quotes a SQL identifier for display on one line.
 pub(super) fn quoted(name: &str) -> String {
     let plain: String = name.chars().map(|c| if c.is_control() { '?' } else { c }).collect();
     format!("\"{}\"", plain.replace('"', "\"\""))
@@ -251,7 +252,7 @@ fn weakened(row: &Row) -> std::result::Result<Alarm, connect::Error> {
     Ok(Alarm::about(AlarmCode::WeakenedCommits, subject, text))
 }
 
-/// Names for a text, not more than a person reads.
+/// Joins names for a message, truncating a long list.
 fn listed(names: &[String]) -> String {
     let more = names.len().saturating_sub(NAMES_MAX);
     let shown: Vec<_> = names.iter().take(NAMES_MAX).map(String::as_str).collect();
@@ -279,7 +280,8 @@ async fn logical_slots(
     Ok(logical_alarm(&names, major, copied))
 }
 
-/// `copied`: whether standbys copy those that were made for it.
+/// Builds the alarm for logical slots that a failover would lose. `copied` is whether standbys
+/// synchronize failover slots.
 fn logical_alarm(names: &[String], major: u32, copied: bool) -> Option<Alarm> {
     if names.is_empty() {
         return None;
@@ -292,7 +294,7 @@ fn logical_alarm(names: &[String], major: u32, copied: bool) -> Option<Alarm> {
              begin anew, or upgrade to {SLOT_SYNC_MAJOR}"
         )
     } else if !copied {
-        // From 19 on there is logical decoding with less.
+        // From version 19, logical decoding also works with a lower `wal_level`.
         format!(
             "logical slots are lost with this primary, since standbys copy them with wal_level = \
              logical only: {names}; set parameters.wal_level to logical"

@@ -1,7 +1,6 @@
-//! WAL that stays on a member's disk: kept by slots, or since it is not archived.
+//! Alarms for WAL that accumulates on a member's disk because of slots or failed archiving.
 //!
-//! Owns the two questions and their bounds. The statement about the archive is one row, asked as
-//! often as slots are looked after.
+//! The archiver query returns one row and runs as often as slot maintenance.
 
 use quorate_agent::steps::slots::ARCHIVE;
 use quorate_domain::alarm::{Alarm, AlarmCode};
@@ -13,13 +12,13 @@ use quorate_types::Lsn;
 use crate::error::{self, Result};
 use crate::{PgDatabase, lock};
 
-/// A slot that keeps more than this is told of.
+/// Retained WAL size above which a slot raises an alarm.
 const SLOT_BYTES_MAX: u64 = 4 << 30;
-/// So many slots are told of one by one.
+/// Maximum number of slots that get their own alarm.
 const SLOTS_MAX: usize = 8;
 
-/// The archiver fails where its last try did (PostgreSQL manual, section 28.2.12). One that does not
-/// run, as on a standby, has failed when it last ran.
+/// The archiver is failing if its last attempt failed (PostgreSQL manual, section 28.2.12). If it
+/// is not running, as on a standby, the failure is from its last run and is ignored.
 const ARCHIVER: &str = "\
 SELECT last_failed_wal, failed_count::text AS failed,
  to_char(last_failed_time AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS') AS last_failed,
@@ -36,7 +35,7 @@ impl PgDatabase {
         replay: Option<Lsn>,
     ) -> Result<Vec<Alarm>> {
         let end = status.flush.or(replay).unwrap_or(Lsn(0));
-        // What a primary keeps for the archive is told by its archiver.
+        // On a primary, the archiver alarm covers the WAL retained for the archive.
         let told = |s: &&Slot| s.name != ARCHIVE || replay.is_some();
         let slots = status.slots.values().filter(told);
         let mut alarms: Vec<Alarm> = slots.filter_map(|s| held(s, end)).collect();

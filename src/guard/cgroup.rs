@@ -1,8 +1,8 @@
-//! Fencing by a delegated cgroup v2, where PID namespaces are not permitted.
+//! Fencing through a delegated cgroup v2, for hosts that do not permit PID namespaces.
 //!
-//! When the guard dies by its kernel timer, somebody has to write `cgroup.kill`: the *watcher*, a
-//! forked process that waits for the guard's death with the file open. This is weaker than a PID
-//! namespace, where the kernel does it: a stopped watcher does nothing.
+//! When the kernel timer kills the guard, a process must write to `cgroup.kill`. This is the
+//! *watcher*, a forked process that keeps the file open and waits for the guard to die. It is
+//! weaker than a PID namespace, where the kernel does the killing: a stopped watcher does nothing.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -21,40 +21,38 @@ pub struct Cgroup {
 }
 
 impl Cgroup {
-    /// Opens `dir`. Needs `cgroup.kill`, which Linux has from 5.14.
+    /// Opens `dir`. Requires `cgroup.kill`, available since Linux 5.14.
     pub fn open(dir: &Path) -> io::Result<Cgroup> {
         let kill = File::options().write(true).open(dir.join("cgroup.kill"))?;
         let events = File::open(dir.join("cgroup.events"))?;
         Ok(Cgroup { dir: dir.to_owned(), kill, events })
     }
 
-    /// The directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The file that tells whether a process is left, see [`is_populated`].
+    /// Returns the `cgroup.events` descriptor. See [`is_populated`].
     pub fn events(&self) -> BorrowedFd<'_> {
         self.events.as_fd()
     }
 
-    /// True while a process is left in the cgroup or below it.
+    /// Checks whether the cgroup or a descendant still contains a process.
     pub fn is_populated(&self) -> io::Result<bool> {
         is_populated(&self.events)
     }
 
-    /// Moves process `pid` into the cgroup; its children are born there.
+    /// Moves process `pid` into the cgroup. Its future children inherit the cgroup.
     pub fn enter(&self, pid: i32) -> io::Result<()> {
         let mut procs = File::options().write(true).open(self.dir.join("cgroup.procs"))?;
         procs.write_all(pid.to_string().as_bytes())
     }
 
-    /// Kills every process in the cgroup, also ones that are being forked meanwhile.
+    /// Kills every process in the cgroup, including those being forked concurrently.
     pub fn kill(&self) -> io::Result<()> {
         (&self.kill).write_all(b"1")
     }
 
-    /// Forks the watcher.
     pub fn watch(&self) -> io::Result<Watcher> {
         let guard = sys::pidfd_open(i32::try_from(std::process::id()).map_err(io::Error::other)?)?;
         // SAFETY: the guard has one thread.
@@ -66,16 +64,17 @@ impl Cgroup {
 
     fn run_watcher(&self, guard: &OwnedFd) -> ! {
         init::set_name(c"quorate-watch");
-        // Nothing of the guard may stay open here: its clients wait for the end of connections.
+        // Close the descriptors inherited from the guard, because its clients wait for their
+        // connections to close.
         let keep = [guard.as_raw_fd(), self.kill.as_raw_fd()];
         let (low, high) = (keep[0].min(keep[1]), keep[0].max(keep[1]));
         let close = |first: i32, last: i32| {
             if first <= last {
-                // SAFETY: numbers only; what is closed is not used below.
+                // SAFETY: takes only integers, and the closed descriptors are not used below.
                 unsafe { libc::close_range(first as u32, last as u32, 0) };
             }
         };
-        // SAFETY: makes a session of its own.
+        // SAFETY: only creates a new session.
         unsafe { libc::setsid() };
         close(3, low - 1);
         close(low + 1, high - 1);
@@ -86,10 +85,10 @@ impl Cgroup {
     }
 }
 
-/// Reads an open `cgroup.events`: true while a process is left.
+/// Checks an open `cgroup.events` file for remaining processes.
 pub fn is_populated(events: &File) -> io::Result<bool> {
     let mut buf = [0u8; 256];
-    // A removed directory is an empty one: the kernel removes no other.
+    // A removed cgroup is empty, because the kernel only removes empty ones.
     let n = match events.read_at(&mut buf, 0) {
         Err(e) if e.raw_os_error() == Some(libc::ENODEV) => return Ok(false),
         n => n?,
@@ -102,14 +101,14 @@ pub fn is_populated(events: &File) -> io::Result<bool> {
     }
 }
 
-/// The process that writes `cgroup.kill` when the guard dies. Ended when this is dropped.
+/// The process that writes to `cgroup.kill` when the guard dies. It is killed on drop.
 pub struct Watcher {
     pid: i32,
     pidfd: OwnedFd,
 }
 
 impl Watcher {
-    /// Readable once the watcher is dead.
+    /// Returns a pidfd that becomes readable when the watcher exits.
     pub fn pidfd(&self) -> BorrowedFd<'_> {
         self.pidfd.as_fd()
     }

@@ -1,4 +1,4 @@
-//! The agent's end of the connection to a guard.
+//! The agent's client for the guard's socket.
 #![allow(clippy::disallowed_methods)] // talks to a real process: real time, a task of its own
 
 use std::collections::BTreeMap;
@@ -27,78 +27,59 @@ use crate::spec::StartSpec;
 use crate::status::{FencingKind, Status, TreeState};
 use crate::{LOG_FILE, SOCKET_FILE, cgroup, socket};
 
-/// Longest wait for the answer to a request.
+/// Timeout for the reply to a request.
 const REQUEST_WAIT: Duration = Duration::from_secs(1);
-/// Longest wait for a start: the guard writes its record to disk, the init executes a program.
+/// Timeout for a start request, which includes writing the guard's record to disk and executing the
+/// program.
 const START_WAIT: Duration = Duration::from_secs(10);
-/// How often a cgroup is asked whether it is empty.
+/// Interval between checks of whether a cgroup is empty.
 const CGROUP_POLL: Duration = Duration::from_millis(5);
-/// A guard writes a few lines in its life; a log beyond this length is begun anew, in bytes.
+/// The guard's log file is truncated when it exceeds this size, in bytes. A guard writes only a few
+/// lines.
 const LOG_BYTES_MAX: u64 = 256 * 1024;
-/// Longest reply, in bytes, with room for what later versions add.
+/// Maximum reply size in bytes, with headroom for fields that later versions add.
 const REPLY_BYTES_MAX: usize = 4096;
 
-/// What went wrong between agent and guard.
+/// An error in the communication between the agent and the guard.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The guard answered no.
+    /// The guard refused the request.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// No answer in time. Whether the guard did it is unknown.
+    /// The request timed out. The guard may or may not have executed it.
     #[error("the guard did not answer within {after:?}")]
-    TimedOut {
-        /// The time that was waited.
-        after: Duration,
-    },
-    /// The connection has ended. Whether the guard lives, or did what was asked, is unknown.
+    TimedOut { after: Duration },
+    /// The connection closed. It is unknown whether the guard is alive or executed the request.
     #[error("the connection to the guard is lost")]
     Lost,
-    /// Another guard, or the init of one, is alive in the run directory: attach to it.
+    /// Another guard, or its init, is running in the run directory. Attach to it instead.
     #[error("another guard is alive in {}", run_dir.display())]
-    AnotherGuard {
-        /// The run directory.
-        run_dir: PathBuf,
-    },
-    /// The tree of an earlier guard is not proven to be empty: see [`prove_empty`].
+    AnotherGuard { run_dir: PathBuf },
+    /// The process tree of a previous guard is not proven empty. See [`prove_empty`].
     #[error("an earlier process tree may be alive, see {}", log.display())]
-    EarlierTree {
-        /// The guard's log.
-        log: PathBuf,
-    },
-    /// The guard process did not come up.
+    EarlierTree { log: PathBuf },
     #[error("the guard did not start (exit code {code:?}), see {}", log.display())]
     NotStarted {
-        /// Exit code of `hanode guard`; `None` where a signal ended it.
+        /// Exit code of `hanode guard`, or `None` if a signal killed it.
         code: Option<i32>,
-        /// The guard's log.
         log: PathBuf,
     },
-    /// The request does not fit into a packet.
     #[error("the request has {bytes} bytes, more than {PACKET_BYTES_MAX}")]
-    TooLong {
-        /// Its length.
-        bytes: usize,
-    },
-    /// The answer does not belong to the request.
+    TooLong { bytes: usize },
     #[error("the guard gave an answer that does not fit the request")]
     Protocol,
-    /// The tree was not empty at the deadline.
     #[error("the process tree is not empty after {after:?}")]
-    NotEmpty {
-        /// The time that was waited.
-        after: Duration,
-    },
-    /// With best-effort fencing only a living guard can tell that the tree is empty.
+    NotEmpty { after: Duration },
+    /// With best-effort fencing, only a running guard can report that the tree is empty.
     #[error(
         "no proof that the process tree is empty: fencing is best-effort and the guard is lost"
     )]
     NoProof,
-    /// A system call or a file failed.
+    /// A system call or file operation failed.
     #[error("{what}: {source}")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         what: &'static str,
-        /// The error.
         source: io::Error,
     },
 }
@@ -110,24 +91,24 @@ fn io_error(what: &'static str) -> impl FnOnce(io::Error) -> Error {
 type Answer = (Reply, Option<OwnedFd>);
 type Pending = Option<BTreeMap<u32, oneshot::Sender<Answer>>>;
 
-/// State that requests and the reader share.
+/// State shared between requests and the reader task.
 struct Shared {
     fd: AsyncFd<OwnedFd>,
-    /// Requests that wait for an answer; `None` once the connection is lost.
+    /// Requests awaiting a reply. `None` once the connection is lost.
     pending: Mutex<Pending>,
     tree: watch::Sender<TreeState>,
     next_id: AtomicU32,
-    /// The guard said that the tree is empty, which stays true when the guard is lost.
+    /// Set when the guard reports the tree as empty. It remains valid after the connection is lost.
     ended: AtomicBool,
     proof: Mutex<Option<(FencingKind, Arc<AsyncFd<OwnedFd>>)>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Nothing is left half-changed by what runs under these locks.
+    // Poisoning is harmless: the code under these locks never leaves the state inconsistent.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Ends the reader with the last client.
+/// Aborts the reader task when the last client is dropped.
 struct Reader(tokio::task::JoinHandle<()>);
 
 impl Drop for Reader {
@@ -136,8 +117,8 @@ impl Drop for Reader {
     }
 }
 
-/// A connection to a guard. Cheap to clone; requests of all clones run side by side. Dropping the
-/// last one closes the connection and leaves the guard and its tree alone.
+/// A connection to a guard. Cloning is cheap, and requests from all clones run concurrently.
+/// Dropping the last clone closes the connection without affecting the guard or its process tree.
 #[derive(Clone)]
 pub struct GuardClient {
     guard_id: GuardId,
@@ -146,8 +127,8 @@ pub struct GuardClient {
 }
 
 impl GuardClient {
-    /// Starts a new guard, `binary guard ...`, and waits up to `deadline` until it answers. It
-    /// has no tie to this process but the connection.
+    /// Starts a new guard (`binary guard ...`) and waits up to `deadline` for it to respond. The
+    /// connection is its only tie to this process.
     pub async fn spawn(
         binary: &Path,
         run_dir: &Path,
@@ -168,7 +149,7 @@ impl GuardClient {
         let guard_id = GuardId::from_bytes(random);
         let log = run_dir.join(LOG_FILE);
         let stderr = open_log(&log).map_err(io_error("opening the guard's log"))?;
-        // No environment: it may hold secrets, and the guard needs none.
+        // Clear the environment: it may contain secrets, and the guard does not need it.
         let status = Command::new(binary)
             .arg("guard")
             .arg("--run-dir")
@@ -198,8 +179,8 @@ impl GuardClient {
         }
     }
 
-    /// Connects to the guard that lives in `run_dir`, and takes it over from an older client.
-    /// `None`: there is no guard, see [`prove_empty`] for what it left.
+    /// Connects to the guard in `run_dir`, displacing any previous client. Returns `None` if no
+    /// guard is running. Use [`prove_empty`] to check for leftover processes.
     pub async fn attach(run_dir: &Path, deadline: Duration) -> Result<Option<GuardClient>, Error> {
         match timeout(deadline, Self::attach_now(run_dir)).await {
             Ok(result) => result,
@@ -221,7 +202,7 @@ impl GuardClient {
             Err(e) => return Err(io_error("connecting to the guard")(e)),
         };
         let shared = Arc::new(Shared {
-            // SAFETY: an OwnedFd is one descriptor, open for as long as it lives.
+            // SAFETY: an `OwnedFd` holds one descriptor, which stays open for its whole lifetime.
             fd: unsafe { AsyncFd::register(fd) }
                 .map_err(|e| io_error("watching the guard's socket")(e.into()))?,
             pending: Mutex::new(Some(BTreeMap::new())),
@@ -242,13 +223,13 @@ impl GuardClient {
         Ok(Some(client))
     }
 
-    /// The guard's identity.
     pub fn guard_id(&self) -> &GuardId {
         &self.guard_id
     }
 
-    /// Starts the tree, and waits until the postmaster's program runs. A guard does this once. On
-    /// a refusal [`GuardClient::status`] tells whether it may be asked again (`Idle`).
+    /// Starts the process tree and waits until the postmaster has been executed. A guard starts
+    /// only one tree. After a refusal, the start can be retried if [`GuardClient::status`] reports
+    /// `Idle`.
     pub async fn start(&self, spec: &StartSpec) -> Result<Status, Error> {
         let request = Request::Start(Box::new(spec.clone()));
         let status = match self.shared.request(request, START_WAIT).await? {
@@ -259,8 +240,8 @@ impl GuardClient {
         Ok(status)
     }
 
-    /// Moves the kernel timer forward to `deadline`, at which the whole tree dies. Returns the
-    /// deadline in force.
+    /// Extends the kernel timer to `deadline`, at which the whole tree is killed. Returns the
+    /// deadline now in force.
     pub async fn arm(&self, deadline: BootTime) -> Result<BootTime, Error> {
         match self.shared.request(Request::Arm(deadline), REQUEST_WAIT).await? {
             (Reply::Armed(in_force), _) => Ok(in_force),
@@ -273,12 +254,12 @@ impl GuardClient {
         self.expect_done(Request::Signal(sig)).await
     }
 
-    /// Kills every process of the tree. Its end is told by [`GuardClient::empty`].
+    /// Kills every process of the tree. Use [`GuardClient::empty`] to wait until they have exited.
     pub async fn kill(&self) -> Result<(), Error> {
         self.expect_done(Request::Kill).await
     }
 
-    /// Asks for the state of guard and tree.
+    /// Queries the status of the guard and its process tree.
     pub async fn status(&self) -> Result<Status, Error> {
         match self.shared.request(Request::Status, REQUEST_WAIT).await? {
             (Reply::Status(status), _) => Ok(*status),
@@ -286,7 +267,7 @@ impl GuardClient {
         }
     }
 
-    /// Ends the guard. Refused while a process of its tree is alive.
+    /// Asks the guard to exit. It refuses while a process of its tree is alive.
     pub async fn exit(&self) -> Result<(), Error> {
         self.expect_done(Request::Exit).await
     }
@@ -298,14 +279,15 @@ impl GuardClient {
         }
     }
 
-    /// The latest state of the tree, pushed by the guard; `Lost` for good once the connection has
-    /// ended.
+    /// Subscribes to the tree state that the guard pushes. The state stays `Lost` once the
+    /// connection has closed.
     pub fn watch(&self) -> watch::Receiver<TreeState> {
         self.shared.tree.subscribe()
     }
 
-    /// Waits up to `deadline` for proof that no process of the tree is left. It needs no guard:
-    /// the kernel itself is asked. A guard that has started nothing has an empty tree.
+    /// Waits up to `deadline` for proof that every process of the tree has exited. This queries the
+    /// kernel, so it works without the guard. The tree of a guard that has started nothing is
+    /// empty.
     pub async fn empty(&self, deadline: Duration) -> Result<(), Error> {
         match timeout(deadline, self.empty_now()).await {
             Ok(result) => result,
@@ -352,7 +334,8 @@ impl GuardClient {
         }
     }
 
-    /// Gets the descriptor that proves emptiness and keeps it. `None`: the tree is empty.
+    /// Fetches and caches the descriptor used to prove that the tree is empty. Returns `None` if it
+    /// is already empty.
     async fn fetch_proof(&self) -> Result<Option<(FencingKind, Arc<AsyncFd<OwnedFd>>)>, Error> {
         let (kind, fd) = match self.shared.request(Request::PidFd, REQUEST_WAIT).await {
             Ok((Reply::PidFd(kind), Some(fd))) => (kind, fd),
@@ -364,10 +347,10 @@ impl GuardClient {
             Ok(_) => return Err(Error::Protocol),
             Err(e) => return Err(e),
         };
-        // A file of a cgroup is ready for priority events only.
+        // cgroup files signal readiness only through priority events.
         let interest =
             if kind == FencingKind::Cgroup { Interest::PRIORITY } else { Interest::READABLE };
-        // SAFETY: an OwnedFd is one descriptor, open for as long as it lives.
+        // SAFETY: an `OwnedFd` holds one descriptor, which stays open for its whole lifetime.
         let fd = unsafe { AsyncFd::register_with_interest(fd, interest) }
             .map_err(|e| io_error("watching the init's descriptor")(e.into()))?;
         let proof = (kind, Arc::new(fd));
@@ -376,7 +359,7 @@ impl GuardClient {
     }
 }
 
-/// Opens the guard's log for appending; begins it anew where it has grown too long.
+/// Opens the guard's log file for appending, and truncates it if it has grown too large.
 fn open_log(path: &Path) -> io::Result<File> {
     let file = File::options().append(true).create(true).mode(0o600).open(path)?;
     if file.metadata()?.len() > LOG_BYTES_MAX {
@@ -385,7 +368,7 @@ fn open_log(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// Forgets a request when it is answered, given up or cancelled.
+/// Removes a request from the pending map when it completes, times out or is canceled.
 struct Waiting<'a> {
     shared: &'a Shared,
     id: u32,
@@ -400,8 +383,8 @@ impl Drop for Waiting<'_> {
 }
 
 impl Shared {
-    /// Sends a request at once, beside others that wait, and waits for its answer. A refusal
-    /// comes back as an error.
+    /// Sends a request without waiting for other pending ones, then waits for its reply. A refusal
+    /// is returned as an error.
     async fn request(&self, request: Request, wait: Duration) -> Result<Answer, Error> {
         let id = loop {
             match self.next_id.fetch_add(1, Ordering::Relaxed) {
@@ -419,7 +402,7 @@ impl Shared {
         let _waiting = Waiting { shared: self, id };
         let answer = timeout(wait, async {
             match self.send(&packet).await {
-                // The sender is dropped when the connection ends.
+                // The sender is dropped when the connection closes.
                 Ok(()) => receiver.await.map_err(|_| Error::Lost),
                 Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Err(Error::Lost),
                 Err(e) => Err(io_error("sending to the guard")(e)),
@@ -446,7 +429,7 @@ impl Shared {
     }
 }
 
-/// Hands replies to those who wait for them, until the connection ends.
+/// Dispatches replies to pending requests until the connection closes.
 async fn read_replies(shared: Arc<Shared>) {
     let mut buf = vec![0u8; REPLY_BYTES_MAX];
     loop {
@@ -455,7 +438,7 @@ async fn read_replies(shared: Arc<Shared>) {
             Ok((n, passed)) if n > 0 => (n, passed),
             _ => break,
         };
-        // What a later guard says and this client does not understand is skipped.
+        // Skip messages from a newer guard that this client cannot decode.
         let Ok((id, reply)) = Reply::decode(buf.get(..n).unwrap_or_default()) else { continue };
         match &reply {
             Reply::Event(tree) => shared.learn(*tree),
@@ -464,7 +447,7 @@ async fn read_replies(shared: Arc<Shared>) {
         }
         let waiting = lock(&shared.pending).as_mut().and_then(|pending| pending.remove(&id));
         if let Some(waiting) = waiting {
-            // Nobody waits any more where the request timed out.
+            // The receiver is gone if the request timed out.
             let _ = waiting.send((reply, passed));
         }
     }
@@ -472,16 +455,16 @@ async fn read_replies(shared: Arc<Shared>) {
     shared.tree.send_replace(TreeState::Lost);
 }
 
-/// For a guard that is gone: proves from `guard.json` in `run_dir` (boot id, process id, start
-/// time) that its tree is empty, waiting up to `deadline` for it. Kills nothing, unless `kill`:
-/// then what is left of guard and init is killed first.
+/// Proves that the process tree of a dead guard is empty, using the boot ID, PIDs and start times
+/// in `guard.json` in `run_dir`. Waits up to `deadline`. With `kill`, it first kills the guard and
+/// the init if they remain. Otherwise it kills nothing.
 pub async fn prove_empty(
     run_dir: &Path,
     kill: bool,
     deadline: Duration,
 ) -> Result<Proof, ProofError> {
     let dir = run_dir.to_owned();
-    // The proof itself keeps the deadline.
+    // The blocking task enforces the deadline.
     let task = tokio::task::spawn_blocking(move || proof::prove(&dir, kill, deadline));
     task.await.unwrap_or_else(|e| {
         Err(ProofError::Io { path: run_dir.to_owned(), source: io::Error::other(e) })

@@ -1,4 +1,4 @@
-//! From `hanode guard` on the command line to a process of its own.
+//! Entry point of `hanode guard`: argument parsing and daemonization.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
@@ -11,33 +11,35 @@ use quorate_types::GuardId;
 use crate::server::Guard;
 use crate::{init, sys};
 
-/// Exit codes of the process that starts the guard; 0: the guard is ready.
+/// Exit codes of the process that launches the guard. 0 means that the guard is ready.
 pub mod exit_code {
-    /// Something else failed: see the guard's log.
+    /// Any other failure. See the guard's log file.
     pub const FAILED: i32 = 1;
-    /// The arguments are wrong.
+    /// Invalid arguments.
     pub const USAGE: i32 = 64;
     /// Another guard or its init holds the lock of the run directory.
     pub const LOCKED: i32 = 65;
-    /// An earlier guard's tree is not proven to be empty.
+    /// A previous guard's process tree is not proven empty.
     pub const EARLIER_TREE: i32 = 66;
 }
 
-/// Runs `hanode guard`; `args` are the arguments after `guard`. Must be called before any thread
-/// is made. Returns the exit code of the calling process: soon, once the guard is ready in a
-/// process of its own, in a session of its own. In that process it returns at the guard's end.
+/// Runs `hanode guard`. `args` are the arguments after `guard`. Must be called before any thread is
+/// spawned.
+///
+/// Returns an exit code. The calling process returns as soon as the guard is ready in its own
+/// process and session. The guard process returns when the guard exits.
 pub fn main(args: &[OsString]) -> i32 {
     let Some((run_dir, guard_id)) = parse(args) else {
         sys::log("usage: hanode guard --run-dir ABSOLUTE-DIRECTORY --guard-id 32-HEX-DIGITS");
         return exit_code::USAGE;
     };
-    // `hanode` has its own memory left out of core dumps, and its children inherit that. What runs here
-    // holds no secret of the nodes, and a dump of PostgreSQL is worth having.
+    // `hanode` excludes its memory from core dumps, and its children inherit that setting. Restore
+    // the default: these processes hold no node secret, and a PostgreSQL core dump is useful.
     if let Err(e) = std::fs::write(crate::DUMP_FILTER, crate::DUMP_USUAL) {
         sys::log(&format!("core dumps: {e}"));
     }
-    // Descriptors that whoever executed us forgot to close: they would stay open for a long time.
-    // SAFETY: this process has opened nothing yet that it would go on to use.
+    // Close descriptors leaked by the parent, which would otherwise stay open for a long time.
+    // SAFETY: this process has not yet opened anything that it uses later.
     unsafe { libc::close_range(3, libc::c_uint::MAX, 0) };
     // The parent waits for one byte: the exit code it returns.
     let (reader, writer) = match nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC) {
@@ -70,7 +72,7 @@ pub fn main(args: &[OsString]) -> i32 {
     }
 }
 
-/// Says why on the log, and gives the code back.
+/// Logs `what` and returns `code`.
 pub fn fail(code: i32, what: &str) -> i32 {
     sys::log(what);
     code
@@ -92,15 +94,16 @@ fn parse(args: &[OsString]) -> Option<(PathBuf, GuardId)> {
     Some((run_dir?, guard_id?))
 }
 
-/// Leaves everything that ties this process to the one that started it.
+/// Detaches this process from its parent's session, working directory, umask and signal settings.
 fn detach() {
     init::set_name(c"quorate-guard");
     let _ = nix::unistd::setsid();
     let _ = nix::unistd::chdir("/");
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o077));
-    // SAFETY: dispositions and a mask; `set` is initialised by sigemptyset. A service manager or
-    // a slip of the hand must not take PostgreSQL down. SIGCHLD must be default, or the exit
-    // status of the init is lost.
+    // SAFETY: changes only signal dispositions and the mask, and `set` is initialized by
+    // sigemptyset.
+    // Signals are ignored so that a service manager or a stray `kill` cannot take PostgreSQL down.
+    // SIGCHLD must keep its default, or the init's exit status is lost.
     unsafe {
         for signal in [
             libc::SIGTERM,
@@ -122,16 +125,16 @@ fn detach() {
     }
 }
 
-/// Asks the out-of-memory killer to spare this process. Returns the value it had.
+/// Exempts this process from the OOM killer. Returns the previous `oom_score_adj`.
 pub fn protect_from_oom() -> Option<String> {
     let path = "/proc/self/oom_score_adj";
     let before = fs::read_to_string(path).ok()?;
-    // Needs CAP_SYS_RESOURCE; without it nothing changes and nothing has to be restored.
+    // Requires CAP_SYS_RESOURCE. Without it nothing changes, so nothing needs to be restored.
     fs::write(path, "-1000").ok()?;
     Some(before.trim().to_owned())
 }
 
-/// Takes the lock of a run directory. The error is an exit code.
+/// Locks the run directory. The error is an exit code.
 pub fn lock(path: &Path) -> Result<Flock<File>, i32> {
     let file = File::options()
         .write(true)

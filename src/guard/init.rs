@@ -1,7 +1,8 @@
-//! The init: first process of the tree, forked from the guard without exec.
+//! The init: the first process of the tree, forked from the guard without exec.
 //!
-//! It starts the postmaster, reaps every orphan, reports how the postmaster ended, and dies. It
-//! dies with the guard (`PR_SET_PDEATHSIG`), and in a PID namespace everything dies with it.
+//! It starts the postmaster, reaps orphans, reports the postmaster's exit status, and exits. It
+//! dies with the guard (`PR_SET_PDEATHSIG`), and in a PID namespace every other process dies with
+//! it.
 
 use std::ffi::CStr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
@@ -12,28 +13,27 @@ use crate::socket;
 use crate::status::FencingKind;
 use crate::sys::{self, Forked};
 
-/// Longest message between guard and init, in bytes.
+/// Maximum size of a message between the guard and the init, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 8;
-/// The guard's word that the init is recorded and may start the postmaster.
+/// Message from the guard: the init is recorded and may start the postmaster.
 pub const GO: [u8; 1] = [1];
-/// Where the init keeps its end of the socket pair.
+/// Descriptor number of the init's end of the socket pair.
 const CONTROL_FD: i32 = 3;
-/// Where the init keeps the lock on the run directory.
+/// Descriptor number of the run directory's lock file in the init.
 const LOCK_FD: i32 = 4;
 
-/// What the init tells the guard.
+/// A message from the init to the guard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Message {
-    /// The postmaster's program runs. Its pidfd travels beside the message.
+    /// The postmaster was executed. Its pidfd is passed with the message.
     Started,
     /// The postmaster could not be started.
     Failed(Stage, i32),
-    /// The postmaster ended with this status of `waitpid(2)`.
+    /// The postmaster exited with this `waitpid(2)` status.
     Exited(i32),
 }
 
 impl Message {
-    /// Writes the message.
     pub fn encode(self) -> [u8; MESSAGE_BYTES_MAX] {
         let (tag, stage, number) = match self {
             Message::Started => (1, 0, 0),
@@ -44,7 +44,6 @@ impl Message {
         [tag, stage, 0, 0, a, b, c, d]
     }
 
-    /// Reads a message.
     pub fn decode(bytes: &[u8]) -> Option<Message> {
         let [tag, stage, _, _, a, b, c, d] = *bytes.first_chunk::<MESSAGE_BYTES_MAX>()?;
         let number = i32::from_le_bytes([a, b, c, d]);
@@ -57,20 +56,21 @@ impl Message {
     }
 }
 
-/// Runs the init in a process that was just forked. `control` is connected to the guard; `lock`
-/// is the descriptor of the locked file, kept so that the lock ends with the last of both.
+/// Runs the init in a newly forked process. `control` is connected to the guard. `lock` is the
+/// locked file, kept open so that the lock is held until both the guard and the init have exited.
 pub fn run(control: OwnedFd, lock: BorrowedFd<'_>, prepared: &Prepared, kind: FencingKind) -> ! {
     set_name(c"quorate-init");
     let Some(control) = keep_only(&control, lock) else { exit(10) };
     let control = control.as_fd();
-    // The order matters: first the signal is asked for, then the guard is seen alive. Its
-    // descriptors are closed before its children are signalled, so that one of both is seen.
+    // Order matters: request the signal first, then check that the guard is alive. A dying guard's
+    // descriptors are closed before its children are signaled, so one of the two is always
+    // observed.
     // SAFETY: integers only.
     if unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) } != 0 {
         exit(11);
     }
     if kind != FencingKind::PidNamespace {
-        // Orphans come to us as they would in a namespace.
+        // Adopt orphans, as the init of a PID namespace would.
         // SAFETY: integers only.
         unsafe { libc::prctl(libc::PR_SET_CHILD_SUBREAPER, 1) };
     }
@@ -85,7 +85,7 @@ pub fn run(control: OwnedFd, lock: BorrowedFd<'_>, prepared: &Prepared, kind: Fe
         Ok((pid, pidfd)) => {
             let message = Message::Started.encode();
             if socket::send(control, &message, Some(pidfd.as_fd())).is_err() {
-                // A guard that does not know its postmaster cannot stop it in order.
+                // Without the postmaster's pidfd, the guard could not shut it down cleanly.
                 exit(14);
             }
             drop(pidfd);
@@ -98,23 +98,24 @@ fn reap_until_exit(postmaster: i32, control: BorrowedFd<'_>) -> ! {
     loop {
         match sys::wait_child(-1, true) {
             Some((pid, status)) if pid == postmaster => {
-                // The buffer takes it: this is the third message at most.
+                // This fits in the socket buffer, because it is at most the third message.
                 let _ = socket::send(control, &Message::Exited(status).encode(), None);
                 exit(0);
             }
             Some(_) => {}
-            // Cannot be: the postmaster is our child until it is reaped above.
+            // Unreachable: the postmaster is our child until it is reaped above.
             None => exit(15),
         }
     }
 }
 
-/// Closes every descriptor but the standard ones, the control socket and the lock: the guard's
-/// end of the socket pair above all, since its closing is how the guard's death is seen.
+/// Closes every descriptor except the standard ones, the control socket and the lock. The guard's
+/// end of the socket pair in particular must be closed, because the init detects the guard's death
+/// by the hangup.
 fn keep_only(control: &OwnedFd, lock: BorrowedFd<'_>) -> Option<OwnedFd> {
     const ABOVE: i32 = 10;
-    // SAFETY: descriptors that are open, and numbers. Both are first moved out of the way, so
-    // that neither is overwritten by the other.
+    // SAFETY: uses only open descriptors and integers. Both descriptors are first duplicated to
+    // higher numbers, so that neither overwrites the other.
     unsafe {
         let control = libc::fcntl(control.as_raw_fd(), libc::F_DUPFD, ABOVE);
         let lock = libc::fcntl(lock.as_raw_fd(), libc::F_DUPFD, ABOVE);
@@ -130,7 +131,7 @@ fn keep_only(control: &OwnedFd, lock: BorrowedFd<'_>) -> Option<OwnedFd> {
 fn wait_for_go(control: BorrowedFd<'_>) -> bool {
     let mut byte = [0u8; 1];
     loop {
-        // SAFETY: `byte` outlives the call. Blocks until the guard speaks or is gone.
+        // SAFETY: `byte` outlives the call. Blocks until the guard sends a message or dies.
         let n = unsafe { libc::recv(control.as_raw_fd(), byte.as_mut_ptr().cast(), 1, 0) };
         match n {
             1 => return byte == GO,
@@ -146,18 +147,18 @@ fn hung_up(control: BorrowedFd<'_>) -> bool {
     unsafe { libc::poll(&mut poll, 1, 0) < 0 || poll.revents & libc::POLLHUP != 0 }
 }
 
-/// Forks the postmaster and waits until its program runs.
+/// Forks the postmaster and waits until its exec has succeeded.
 fn start_postmaster(
     prepared: &Prepared,
     kind: FencingKind,
 ) -> Result<(i32, OwnedFd), (Stage, i32)> {
     let failed = |stage| move |e: std::io::Error| (stage, sys::errno_of(&e));
     let mut pipe = [0i32; 2];
-    // SAFETY: an array of two. Both ends close at exec, which is how success is seen.
+    // SAFETY: `pipe` has two elements. Both ends close on exec, which signals success.
     if unsafe { libc::pipe2(pipe.as_mut_ptr(), libc::O_CLOEXEC) } != 0 {
         return Err((Stage::Fork, sys::last_errno()));
     }
-    // SAFETY: the kernel just made these descriptors for us alone.
+    // SAFETY: the kernel just created these descriptors, and nothing else owns them.
     let (reader, writer) =
         unsafe { (OwnedFd::from_raw_fd(pipe[0]), OwnedFd::from_raw_fd(pipe[1])) };
     let init_pid = std::process::id();
@@ -193,8 +194,8 @@ fn start_postmaster(
 /// Turns a forked child into the postmaster. Returns only on failure.
 fn become_postmaster(p: &Prepared, kind: FencingKind, init_pid: u32) -> (Stage, i32) {
     let failed = |stage| (stage, sys::last_errno());
-    // SAFETY: all pointers are to C strings and null-ended arrays that `p` owns; the process has
-    // one thread.
+    // SAFETY: all pointers refer to C strings and null-terminated arrays owned by `p`. The process
+    // has one thread.
     unsafe {
         libc::setsid();
         reset_signals();
@@ -202,8 +203,8 @@ fn become_postmaster(p: &Prepared, kind: FencingKind, init_pid: u32) -> (Stage, 
             restore_oom_score_adj(value);
         }
         if let Some(c) = &p.credentials {
-            // Groups first: after setresuid they could not be changed any more. In a user
-            // namespace that maps one user only, they cannot be changed at all and stay.
+            // Set the groups first, because that is no longer permitted after setresuid. In a user
+            // namespace that maps only one user, they cannot be changed and stay as they are.
             let groups = libc::setgroups(c.groups.len(), c.groups.as_ptr());
             if (groups != 0 && libc::geteuid() != c.uid)
                 || libc::setresgid(c.gid, c.gid, c.gid) != 0
@@ -213,8 +214,8 @@ fn become_postmaster(p: &Prepared, kind: FencingKind, init_pid: u32) -> (Stage, 
             }
         }
         if kind != FencingKind::PidNamespace {
-            // No namespace ends with the init, so the postmaster has to be told. After the
-            // change of user, which clears it; and the init must be alive still.
+            // Without a PID namespace, the postmaster needs its own parent-death signal. Set it
+            // after changing the user, which clears it, then check that the init is still alive.
             libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
             if libc::getppid() as u32 != init_pid {
                 return (Stage::Fork, libc::ESRCH);
@@ -233,21 +234,23 @@ fn become_postmaster(p: &Prepared, kind: FencingKind, init_pid: u32) -> (Stage, 
         if null >= 0 {
             libc::dup2(null, 0);
         }
-        // The pipe that reports failure stays until exec.
+        // The pipe that reports failures stays open until exec.
         libc::close_range(3, libc::c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC as i32);
         libc::execve(p.program.as_ptr(), p.argv.as_ptr(), p.env.as_ptr());
     }
     failed(Stage::Exec)
 }
 
-/// Default reactions and an empty mask: the guard's ignored signals would outlive the exec.
+/// Restores default signal dispositions and an empty mask. Signals that the guard ignores would
+/// otherwise stay ignored after exec.
 fn reset_signals() {
     // All zero is SIG_DFL without flags, in every layout of the kernel's sigaction.
     let default = [0usize; 4];
     let mask_bytes = 8usize;
-    // SAFETY: `default` is as large as the kernel's sigaction, `set` is initialised by
-    // sigemptyset. The call itself and not signal(3), which leaves out two signals that the C
-    // library keeps for its threads. Signals that cannot be changed are refused.
+    // SAFETY: `default` is as large as the kernel's sigaction, and `set` is initialized by
+    // sigemptyset.
+    // This uses the raw system call because signal(3) skips two signals that the C library reserves
+    // for threads. The kernel rejects signals that cannot be changed.
     unsafe {
         for signal in 1..=libc::SIGRTMAX() {
             libc::syscall(
@@ -265,7 +268,8 @@ fn reset_signals() {
 }
 
 fn restore_oom_score_adj(value: &CStr) {
-    // SAFETY: C strings; failure leaves the guard's value, which is no reason not to start.
+    // SAFETY: passes valid C strings. On failure the guard's value remains, which need not prevent
+    // the start.
     unsafe {
         let fd = libc::open(c"/proc/self/oom_score_adj".as_ptr(), libc::O_WRONLY);
         if fd >= 0 {
@@ -275,14 +279,14 @@ fn restore_oom_score_adj(value: &CStr) {
     }
 }
 
-/// Names this process in `ps` and `/proc/PID/comm`.
+/// Sets the process name shown in `ps` and `/proc/PID/comm`.
 pub fn set_name(name: &CStr) {
     // SAFETY: a C string; the kernel copies 15 bytes at most.
     unsafe { libc::prctl(libc::PR_SET_NAME, name.as_ptr()) };
 }
 
-/// Ends a forked process without running what its parent registered for its own end.
+/// Exits a forked process without running the exit handlers inherited from its parent.
 pub fn exit(code: i32) -> ! {
-    // SAFETY: ends the process.
+    // SAFETY: terminates the process.
     unsafe { libc::_exit(code) }
 }

@@ -1,4 +1,4 @@
-//! The guard: a tiny process that fences PostgreSQL.
+//! The guard: a small process that fences PostgreSQL.
 //!
 //! ```text
 //!   hanode (agent) --unix socket--> guard --clone(NEWPID)--> init (pid 1) --> postmaster (pid 2)
@@ -7,15 +7,15 @@
 //!                                     +-- PR_SET_PDEATHSIG ----+
 //! ```
 //!
-//! The agent moves the guard's kernel timer at each renewal of the lease. If it does not, the
-//! kernel kills the guard, the guard's death kills the init, and the init's death kills every
-//! process of its PID namespace: no code of ours has to run for that, so it makes no difference
-//! whether agent, guard and init are busy, stopped or dead. The guard survives the agent, so that
-//! a restarted `hanode` takes the running PostgreSQL over.
+//! The agent extends the guard's kernel timer at each lease renewal. If it does not, the kernel
+//! kills the guard, the guard's death kills the init, and the init's death kills every process in
+//! its PID namespace. No Quorate code has to run for this, so it works even if the agent, guard and
+//! init are busy, stopped or dead. The guard outlives the agent, so a restarted `hanode` can
+//! reattach to the running PostgreSQL.
 //!
-//! Owns: the guard process ([`main`]), its protocol, its client ([`GuardClient`]) and the proof
-//! that a process tree is empty ([`prove_empty`]). Only `client.rs` uses `tokio`: the guard itself
-//! has no runtime.
+//! This crate contains the guard process ([`main`]), its protocol, its client ([`GuardClient`]) and
+//! the proof that a process tree has exited ([`prove_empty`]). Only the client uses `tokio`. The
+//! guard itself has no async runtime.
 
 mod cgroup;
 mod client;
@@ -34,9 +34,10 @@ mod sys;
 mod timer;
 mod tree;
 
-/// What of a process's memory its core dumps hold (manual page core(5)): nothing with `0`.
+/// File that selects which memory a process's core dumps include (see core(5)). `0` excludes all of
+/// it.
 pub const DUMP_FILTER: &str = "/proc/self/coredump_filter";
-/// What they hold where nobody says otherwise.
+/// The kernel's default core dump filter.
 const DUMP_USUAL: &str = "0x33";
 
 pub use client::{Error, GuardClient, prove_empty};
@@ -48,9 +49,9 @@ pub use status::{Exit, FencingKind, Status, TreeState};
 
 /// Name of the guard's socket in its run directory.
 pub const SOCKET_FILE: &str = "guard.sock";
-/// Name of the file in the run directory that says which processes belong to the guard.
+/// Name of the file in the run directory that lists the guard's processes.
 pub const RECORD_FILE: &str = "guard.json";
-/// Name of the file that guard and init hold locked for as long as either lives.
+/// Name of the file that the guard and the init keep locked while either is alive.
 pub const LOCK_FILE: &str = "guard.lock";
-/// Name of the guard's log in its run directory: a few lines in a guard's life.
+/// Name of the guard's log file in its run directory. A guard writes only a few lines.
 pub const LOG_FILE: &str = "guard.log";

@@ -1,4 +1,4 @@
-//! A start specification in the form that system calls take.
+//! Converts a start request into the C strings and arrays that system calls take.
 
 use std::ffi::{CString, OsStr};
 use std::os::unix::ffi::OsStrExt;
@@ -6,51 +6,49 @@ use std::{io, ptr};
 
 use crate::spec::{Credentials, StartSpec};
 
-/// Strings that end in NUL and arrays that end in null, made before the fork: a forked process
-/// only points at them.
+/// NUL-terminated strings and null-terminated arrays for exec. They are built before the fork, so
+/// the child only reads them.
 pub struct Prepared {
     /// Path of the program.
     pub program: CString,
-    /// Arguments.
     pub argv: CStrings,
     /// Environment, as `NAME=value`.
     pub env: CStrings,
-    /// User and groups to change to.
+    /// User and groups to switch to.
     pub credentials: Option<Credentials>,
-    /// Working directory.
     pub working_dir: CString,
     /// File for standard output and error.
     pub log_file: CString,
     /// File mode creation mask.
     pub umask: libc::mode_t,
-    /// The guard protects itself from the out-of-memory killer; its child gets back the value
-    /// that the guard was started with.
+    /// The guard's original `oom_score_adj`. The guard exempts itself from the OOM killer, and its
+    /// child gets this value back.
     pub oom_score_adj: Option<CString>,
 }
 
 /// An array of C strings for `execve(2)`.
 pub struct CStrings {
-    // Keeps the strings that `pointers` points at.
+    // Owns the strings that `pointers` refers to.
     _strings: Vec<CString>,
     pointers: Vec<*const libc::c_char>,
 }
 
 impl CStrings {
     fn new(strings: Vec<CString>) -> CStrings {
-        // The characters of a CString are on the heap: moving the vector does not move them.
+        // A CString's bytes are on the heap, so moving the vector does not move them.
         let mut pointers: Vec<_> = strings.iter().map(|s| s.as_ptr()).collect();
         pointers.push(ptr::null());
         CStrings { _strings: strings, pointers }
     }
 
-    /// The array, with a null pointer at its end.
+    /// Returns the null-terminated array.
     pub fn as_ptr(&self) -> *const *const libc::c_char {
         self.pointers.as_ptr()
     }
 }
 
 impl Prepared {
-    /// Converts `spec`; fails where a text holds a NUL.
+    /// Converts `spec`. Fails if a string contains a NUL.
     pub fn new(spec: &StartSpec, oom_score_adj: Option<&str>) -> io::Result<Prepared> {
         let c = |s: &OsStr| CString::new(s.as_bytes());
         let argv = spec.argv.iter().map(|s| CString::new(s.as_str()));

@@ -1,4 +1,4 @@
-//! Proof that the process tree of an earlier guard is empty.
+//! Proves that the process tree of a previous guard has exited.
 
 use std::fs::File;
 use std::io;
@@ -14,63 +14,52 @@ use crate::record::Record;
 use crate::status::FencingKind;
 use crate::{LOCK_FILE, RECORD_FILE, cgroup, sys};
 
-/// How often a cgroup is asked whether it is empty.
+/// Interval between checks of whether a cgroup is empty.
 const CGROUP_POLL: Duration = Duration::from_millis(5);
 
-/// What is known of an earlier tree. Processes that ended are meant, not the guard: it may live.
+/// The outcome of checking a previous process tree. It covers only the tree: the guard itself may
+/// still be alive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Proof {
-    /// No guard started anything in this run directory, and none that could is alive. Only as
-    /// good as the directory: it is not proven that nobody wiped it.
+    /// No guard started a tree in this run directory, and no guard that could is alive. This trusts
+    /// the directory: it does not prove that the directory was not wiped.
     NeverRan,
-    /// The tree ran and no process of it is left.
+    /// The tree ran, and all its processes have exited.
     Empty,
-    /// Every process that is on record is gone, but others may be left: the fence was
-    /// best-effort, or the record comes from another PID namespace (a container that ended),
-    /// where only the lock could be asked. Good for a restart on this node, where PostgreSQL's own
-    /// interlock keeps a second postmaster off; never good for the report of a proven stop.
+    /// Every recorded process has exited, but others may remain. Either fencing was best-effort, or
+    /// the record comes from another PID namespace (a stopped container), so only the lock could be
+    /// checked. This is enough for a restart on this node, where PostgreSQL's own interlock
+    /// prevents a second postmaster. It is never enough to report a proven stop.
     Assumed,
 }
 
-/// Why there is no proof. In doubt, the tree is alive.
+/// The reason why the tree is not proven empty. It must then be treated as alive.
 #[derive(Debug, thiserror::Error)]
 pub enum ProofError {
-    /// The guard is alive, so that it could still start a tree.
+    /// The guard is alive and could still start a tree.
     #[error("guard {pid} is alive")]
-    GuardAlive {
-        /// Its process id.
-        pid: i32,
-    },
+    GuardAlive { pid: i32 },
     /// The tree was not empty at the deadline.
     #[error("processes of the tree of init {pid} are still alive")]
     TreeAlive {
-        /// The init's process id.
+        /// PID of the init.
         pid: i32,
     },
-    /// A guard or init in another PID namespace holds the lock.
     #[error("a guard in another PID namespace holds {}", path.display())]
-    Locked {
-        /// The lock file.
-        path: PathBuf,
-    },
-    /// The record or a process could not be looked at.
+    Locked { path: PathBuf },
+    /// The record or a process could not be inspected.
     #[error("{}: {source}", path.display())]
-    Io {
-        /// The file concerned.
-        path: PathBuf,
-        /// The error.
-        source: io::Error,
-    },
+    Io { path: PathBuf, source: io::Error },
 }
 
-/// Looks for the tree of an earlier guard in `run_dir` and waits up to `wait` for its end. With
-/// `kill`, guard and init are killed first, each identified beyond doubt: boot, process id and
-/// start time. Blocks the thread.
+/// Finds the process tree of a previous guard in `run_dir` and waits up to `wait` for it to exit.
+/// With `kill`, the guard and the init are killed first, each identified by boot ID, PID and start
+/// time. Blocks the thread.
 pub fn prove(run_dir: &Path, kill: bool, wait: Duration) -> Result<Proof, ProofError> {
     prove_unless_locked(run_dir, kill, wait, is_locked)
 }
 
-/// The same for a new guard that holds the lock itself, and neither waits nor kills.
+/// Like `prove`, for a new guard that already holds the lock. It neither waits nor kills.
 pub fn prove_holding_lock(run_dir: &Path) -> Result<Proof, ProofError> {
     prove_unless_locked(run_dir, false, Duration::ZERO, |_| Ok(false))
 }
@@ -107,11 +96,12 @@ fn prove_unless_locked(
     if let Some(guard) = &guard
         && (kill || record.init_pid.is_none())
     {
-        // A guard that has started nothing yet could do so at any time, so its own end counts.
+        // A guard that has not started a tree could do so at any time, so the guard itself must
+        // exit.
         if !ends(guard, kill, end) {
             return Err(ProofError::GuardAlive { pid: record.guard_pid });
         }
-        // It may have started its tree after the record was read.
+        // The guard may have started its tree after the record was read.
         record = match read()? {
             Some(again) if again.guard_id == record.guard_id => again,
             _ => return Err(ProofError::GuardAlive { pid: record.guard_pid }),
@@ -138,24 +128,26 @@ fn prove_unless_locked(
     }
 }
 
-/// Opens the process that has this number and this start time; `None` where there is none.
+/// Opens a pidfd for the process with this PID and start time. Returns `None` if there is no such
+/// process.
 fn open(pid: i32, started: u64) -> io::Result<Option<OwnedFd>> {
     let pidfd = match sys::pidfd_open(pid) {
         Ok(pidfd) => pidfd,
-        // EINVAL and ENOENT: the number belongs to a thread now, so that the process is gone.
+        // EINVAL and ENOENT: the PID now belongs to a thread, so the process has exited.
         Err(e) if matches!(sys::errno_of(&e), libc::ESRCH | libc::EINVAL | libc::ENOENT) => {
             return Ok(None);
         }
         Err(e) => return Err(e),
     };
-    // Asked after the descriptor was opened: if the start time is right, so is the descriptor.
+    // Read the start time after opening the pidfd: if it matches, the pidfd refers to the right
+    // process.
     let now = sys::start_ticks(pid)?;
     Ok((now == Some(started)).then_some(pidfd))
 }
 
 fn ends(process: &OwnedFd, kill: bool, end: BootTime) -> bool {
     if kill {
-        // Whether it worked shows in the wait.
+        // The wait below reveals whether the kill succeeded.
         let _ = sys::pidfd_send_signal(process.as_fd(), libc::SIGKILL);
     }
     sys::wait_readable(process.as_fd(), end)
@@ -163,7 +155,7 @@ fn ends(process: &OwnedFd, kill: bool, end: BootTime) -> bool {
 
 fn cgroup_ends(dir: &Path, kill: bool, end: BootTime) -> io::Result<bool> {
     let events = match File::open(dir.join("cgroup.events")) {
-        // The kernel removes only a cgroup that is empty.
+        // The kernel only removes empty cgroups.
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(true),
         events => events?,
     };

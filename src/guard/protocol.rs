@@ -1,14 +1,14 @@
-//! The wire format between the guard and its client.
+//! The wire protocol between the guard and its client.
 //!
-//! One request, reply or event is one packet of a `SOCK_SEQPACKET` unix socket, so that no frame
-//! is ever seen in part. Numbers are little endian:
+//! Each request, reply or event is one packet on a `SOCK_SEQPACKET` Unix socket, so there are no
+//! partial frames. Numbers are little-endian:
 //!
 //! ```text
 //! 'Q' | version | kind | 0 | request id (4 bytes) | payload
 //! ```
 //!
-//! A guard outlives upgrades of `hanode`: kinds and payloads are never changed, only added. Who
-//! reads a reply or an event ignores bytes after the payload that it knows.
+//! A guard keeps running across upgrades of `hanode`, so kinds and payloads are only ever added,
+//! never changed. Readers of replies and events ignore bytes after the payload they know.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -20,64 +20,64 @@ use crate::refusal::{Refusal, Stage};
 use crate::spec::{Credentials, StartSpec};
 use crate::status::{Exit, FencingKind, Status, TreeState};
 
-/// Longest packet that either side sends or takes, in bytes. A start request is the only long one.
+/// Maximum packet size in either direction, in bytes. Only a start request is large.
 pub const PACKET_BYTES_MAX: usize = 64 * 1024;
 const MAGIC: u8 = b'Q';
 const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 8;
-/// Request id of events, which answer no request.
+/// Request ID used for events, which are not replies to a request.
 pub const EVENT_ID: u32 = 0;
 
-/// What a client asks for.
+/// A request from the client to the guard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Request {
     /// Start the tree.
     Start(Box<StartSpec>),
-    /// Move the deadline.
+    /// Extend the deadline.
     Arm(BootTime),
     /// Send a signal to the postmaster.
     Signal(i32),
     /// Kill the whole tree.
     Kill,
-    /// Describe guard and tree.
+    /// Report the status of the guard and its tree.
     Status,
-    /// Pass the descriptor that proves emptiness.
+    /// Pass the descriptor used to prove that the tree is empty.
     PidFd,
-    /// End the guard, whose tree must be empty.
+    /// Exit the guard. Its tree must be empty.
     Exit,
 }
 
-/// What a guard answers or announces.
+/// A reply or event from the guard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
-    /// Signal, kill and exit: done.
+    /// Successful reply to `Signal`, `Kill` and `Exit`.
     Done,
-    /// Start and status.
+    /// Reply to `Start` and `Status`.
     Status(Box<Status>),
-    /// Arm: the deadline in force.
+    /// Reply to `Arm`, with the deadline now in force.
     Armed(BootTime),
-    /// The descriptor travels beside the packet; the kind says how to read it.
+    /// The descriptor is passed with the packet. The fencing kind determines how to use it.
     PidFd(FencingKind),
-    /// The request was not carried out.
+    /// The request was not executed.
     Refused(Refusal),
-    /// Not an answer: the tree has changed.
+    /// Unsolicited notification that the tree's state has changed.
     Event(TreeState),
 }
 
-/// A packet that cannot be read.
+/// Error for a packet that cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DecodeError {
-    /// Too short to have a header, or not of this protocol.
+    /// The header is truncated or belongs to another protocol.
     Header,
-    /// A kind that this side does not know, with the request's id.
+    /// Unknown message kind or version. Holds the request ID.
     Unsupported(u32),
-    /// A payload that breaks the rules, with the request's id.
+    /// Invalid payload. Holds the request ID.
     Payload(u32),
 }
 
 struct Short;
 
-/// Reads a payload; every step can fail, none can panic.
+/// Payload decoder. Every step can fail, and none can panic.
 struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
@@ -122,7 +122,8 @@ impl<'a> Reader<'a> {
         if self.flag()? { read(self).map(Some) } else { Ok(None) }
     }
 
-    /// A list; its length is bounded by the packet, since each element takes a byte at least.
+    /// Reads a list. The packet size bounds its length, because each element takes at least one
+    /// byte.
     fn list<T>(
         &mut self,
         mut read: impl FnMut(&mut Self) -> Result<T, Short>,
@@ -135,7 +136,7 @@ impl<'a> Reader<'a> {
         Ok(list)
     }
 
-    /// Bytes that become a C string: no NUL inside.
+    /// Reads bytes for a C string, and rejects an embedded NUL.
     fn text_bytes(&mut self) -> Result<&'a [u8], Short> {
         let n = usize::try_from(self.u32()?).map_err(|_| Short)?;
         let bytes = self.bytes(n)?;
@@ -179,8 +180,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Writes a payload into a buffer that is used again and again, so that nothing is allocated once
-/// it has grown.
+/// Payload encoder. It reuses its buffer, so it stops allocating once the buffer has grown.
 struct Writer<'a>(&'a mut Vec<u8>);
 
 impl Writer<'_> {
@@ -242,7 +242,7 @@ impl Writer<'_> {
 
     fn tree(&mut self, v: TreeState) {
         match v {
-            // `Lost` is a client's word for not knowing: a guard never says it.
+            // `Lost` exists only on the client side. A guard never sends it.
             TreeState::Idle | TreeState::Lost => self.u8(0),
             TreeState::Starting => self.u8(1),
             TreeState::Running => self.u8(2),
@@ -278,7 +278,7 @@ fn split(packet: &[u8]) -> Result<(u8, u32, Reader<'_>), DecodeError> {
 }
 
 impl Request {
-    /// Writes the packet for this request into `buf`, replacing what was there.
+    /// Encodes this request into `buf`, replacing its contents.
     pub fn encode(&self, id: u32, buf: &mut Vec<u8>) {
         let kind = match self {
             Request::Start(_) => 1,
@@ -299,7 +299,7 @@ impl Request {
         }
     }
 
-    /// Reads a packet. Strict: a request with bytes left over is malformed.
+    /// Decodes a request. Trailing bytes make it malformed.
     pub fn decode(packet: &[u8]) -> Result<(u32, Request), DecodeError> {
         let (kind, id, mut r) = split(packet)?;
         let bad = |_: Short| DecodeError::Payload(id);
@@ -318,7 +318,7 @@ impl Request {
 }
 
 impl Reply {
-    /// Writes the packet for this reply into `buf`, replacing what was there.
+    /// Encodes this reply into `buf`, replacing its contents.
     pub fn encode(&self, id: u32, buf: &mut Vec<u8>) {
         let kind = match self {
             Reply::Done => 0x80,
@@ -340,7 +340,7 @@ impl Reply {
         }
     }
 
-    /// Reads a packet.
+    /// Decodes a reply or event, ignoring trailing bytes.
     pub fn decode(packet: &[u8]) -> Result<(u32, Reply), DecodeError> {
         let (kind, id, mut r) = split(packet)?;
         let bad = |_: Short| DecodeError::Payload(id);

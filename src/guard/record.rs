@@ -1,4 +1,4 @@
-//! `guard.json`: which processes belong to a guard, for an agent that finds the guard gone.
+//! `guard.json`: the record of a guard's processes, which the agent reads if the guard has died.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -11,32 +11,31 @@ use serde::{Deserialize, Serialize};
 use crate::status::FencingKind;
 use crate::{RECORD_FILE, sys};
 
-/// Contents of `guard.json`. Written when the guard starts, and again when the init exists and
-/// before it may start anything: no process of a tree ever ran that is not in the record.
+/// Contents of `guard.json`. It is written when the guard starts, and again after the init is
+/// forked but before the init may start anything. So no process tree ever runs without being
+/// recorded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// The guard's identity.
     pub guard_id: GuardId,
-    /// Boot of the machine in which the process numbers mean something.
+    /// ID of the boot in which the PIDs are valid.
     pub boot_id: String,
-    /// PID namespace of the guard, in which the process numbers mean something.
+    /// The guard's PID namespace, in which the PIDs are valid.
     pub pid_namespace: String,
-    /// The guard's process id.
     pub guard_pid: i32,
-    /// When the guard was started, in clock ticks after boot.
+    /// Start time of the guard, in clock ticks since boot.
     pub guard_starttime: u64,
-    /// The init's process id; absent before a start.
+    /// PID of the init. `None` before a start.
     pub init_pid: Option<i32>,
-    /// When the init was started, in clock ticks after boot.
+    /// Start time of the init, in clock ticks since boot.
     pub init_starttime: Option<u64>,
-    /// The fence in use; absent before a start.
+    /// Fencing method in use. `None` before a start.
     pub fencing: Option<FencingKind>,
-    /// Directory of the cgroup, where that is the fence.
+    /// The cgroup directory, if a cgroup is used for fencing.
     pub cgroup: Option<PathBuf>,
 }
 
 impl Record {
-    /// The record of a guard that has started nothing: this process.
+    /// Builds the record for the current process, as a guard that has not started a tree.
     pub fn of_this_process(guard_id: GuardId) -> io::Result<Record> {
         let guard_pid = i32::try_from(std::process::id()).map_err(io::Error::other)?;
         let gone = || io::Error::other("this process is not in /proc");
@@ -53,7 +52,7 @@ impl Record {
         })
     }
 
-    /// Reads the record in `run_dir`; `None` where there is none.
+    /// Reads the record in `run_dir`. Returns `None` if it does not exist.
     pub fn read(run_dir: &Path) -> io::Result<Option<Record>> {
         match fs::read(run_dir.join(RECORD_FILE)) {
             Ok(bytes) => {
@@ -66,7 +65,8 @@ impl Record {
         }
     }
 
-    /// A number that no process can have would look like a process that is gone.
+    /// Rejects inconsistent records. An invalid PID would be mistaken for a process that has
+    /// exited.
     fn check(&self) -> io::Result<()> {
         let init_ok = match (self.init_pid, self.init_starttime) {
             (None, None) => true,
@@ -80,7 +80,7 @@ impl Record {
         }
     }
 
-    /// Replaces the record in `run_dir`: a reader sees the old or the new one, also after a crash.
+    /// Atomically and durably replaces the record in `run_dir`.
     pub fn write(&self, run_dir: &Path) -> io::Result<()> {
         let temporary = run_dir.join(format!("{RECORD_FILE}.new"));
         let mut file =

@@ -1,4 +1,4 @@
-//! Why a guard refuses a request.
+//! Reasons for which the guard refuses a request.
 
 use std::io;
 
@@ -13,7 +13,7 @@ pub enum Stage {
     UserMap,
     /// Preparing or entering the cgroup.
     Cgroup,
-    /// Talking to the init.
+    /// Communicating with the init.
     Init,
     /// Writing `guard.json`.
     Record,
@@ -67,70 +67,62 @@ impl Stage {
     }
 }
 
-/// A request that the guard did not carry out. Nothing has changed, except where
-/// [`Refusal::Failed`] says so.
+/// A request that the guard did not execute. Nothing has changed, except as documented for
+/// [`Refusal::Failed`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// The frame cannot be read.
+    /// The packet cannot be decoded.
     #[error("the guard cannot read the request")]
     Malformed,
-    /// The guard is older than the request.
+    /// The guard is too old to know this request.
     #[error("the guard does not know this kind of request")]
     Unsupported,
-    /// A guard runs one tree in its life.
+    /// A guard starts only one process tree.
     #[error("the guard has started its process tree already; a new tree needs a new guard")]
     AlreadyStarted,
-    /// No tree was started, or the postmaster does not run.
+    /// No tree was started, or the postmaster is not running.
     #[error("the postmaster does not run under this guard")]
     NotRunning,
-    /// The tree is empty for good: no lease can rest on it.
+    /// The tree has exited permanently, so no lease can depend on it.
     #[error("the guard's process tree has ended")]
     TreeEnded,
-    /// The guard leaves only once its tree is empty.
+    /// The guard exits only when its tree is empty.
     #[error("processes of the guard's tree are still alive")]
     TreeAlive,
-    /// The deadline has come already.
     #[error("the deadline has passed")]
     DeadlinePassed,
-    /// The deadline is more than an hour away, so that it is taken for a mistake.
+    /// A deadline more than an hour away is treated as a mistake.
     #[error("the deadline is more than an hour away")]
     DeadlineTooFar,
-    /// A deadline moves forward only.
+    /// A deadline can only be extended.
     #[error("the deadline is earlier than the one in force, {} ns after boot", in_force.as_nanos())]
     DeadlineBackwards {
         /// The deadline that stays in force.
         in_force: BootTime,
     },
-    /// The kernel refused the timer, the signal or another call.
+    /// A system call failed, such as setting the timer or sending a signal.
     #[error("the system refused: {}", io::Error::from_raw_os_error(*errno))]
-    System {
-        /// The error number.
-        errno: i32,
-    },
-    /// None of the permitted kinds of fencing works here. Nothing was started; another start may
-    /// follow.
+    System { errno: i32 },
+    /// No permitted fencing method works on this host. Nothing was started, and the start can be
+    /// retried.
     #[error(
         "no fencing is possible: PID namespace: {}; with a user namespace: {}; cgroup: {}; \
          allow PID namespaces, delegate a cgroup, or accept best-effort fencing",
         reason(*pid_namespace), reason(*user_namespace), reason(*cgroup)
     )]
     NoFencing {
-        /// Error number of the attempt with a PID namespace alone; 0 where it was not tried.
+        /// `errno` of the attempt with a PID namespace alone, or 0 if it was not tried.
         pid_namespace: i32,
-        /// Error number of the attempt with a user namespace around it; 0 where it was not tried.
+        /// `errno` of the attempt with a PID namespace inside a user namespace, or 0 if it was not
+        /// tried.
         user_namespace: i32,
-        /// Error number of the attempt with a cgroup; 0 where it was not tried.
+        /// `errno` of the attempt with a cgroup, or 0 if it was not tried.
         cgroup: i32,
     },
-    /// The start failed midway. Where the init ran already, its tree ends and the guard cannot
-    /// start another one; the status tells (`Idle`: it can).
+    /// The start failed partway. If the init was already running, its tree exits and the guard
+    /// cannot start another. A retry is possible if the status is `Idle`.
     #[error("{} failed: {}", stage.doing(), io::Error::from_raw_os_error(*errno))]
-    Failed {
-        /// The step that failed.
-        stage: Stage,
-        /// The error number.
-        errno: i32,
-    },
+    Failed { stage: Stage, errno: i32 },
 }
 
 fn reason(errno: i32) -> String {

@@ -1,4 +1,5 @@
-//! The guard at work: takes its run directory over, then serves one client and one tree.
+//! The guard's event loop. It locks the run directory, then serves one client and supervises one
+//! process tree.
 
 use std::fs::{self, File};
 use std::io;
@@ -22,14 +23,14 @@ use crate::timer::Deadline;
 use crate::tree::{self, Surroundings, Tree};
 use crate::{LOCK_FILE, SOCKET_FILE, proof, socket, sys};
 
-/// A guard that nobody talks to and that guards nothing leaves after this time.
+/// A guard with no client and no running tree exits after this time.
 const UNATTENDED_MAX: Duration = Duration::from_secs(600);
-/// How often a tree without a PID namespace is asked whether it is empty.
+/// Interval between checks of whether a tree without a PID namespace is empty.
 const SETTLE_POLL_MS: i32 = 5;
-/// Requests that are answered before the other descriptors are looked at again.
+/// Maximum number of requests served before the other descriptors are polled again.
 const REQUESTS_PER_TURN: u32 = 16;
 
-/// The guard process. Single-threaded; nothing in it waits but `poll(2)`.
+/// The guard process. It is single-threaded and blocks only in `poll(2)`.
 pub struct Guard {
     run_dir: PathBuf,
     record: Record,
@@ -39,7 +40,7 @@ pub struct Guard {
     client: Option<OwnedFd>,
     deadline: Deadline,
     tree: Option<Tree>,
-    /// Id of the start request that waits for the postmaster to run.
+    /// ID of the start request that is waiting for the postmaster to run.
     starting: Option<u32>,
     unattended_since: BootTime,
     leave: bool,
@@ -48,7 +49,7 @@ pub struct Guard {
 }
 
 impl Guard {
-    /// Takes the run directory over. The error is an exit code; its reason is in the log.
+    /// Locks and initializes the run directory. The error is an exit code, and its cause is logged.
     pub fn new(run_dir: PathBuf, guard_id: GuardId) -> Result<Guard, i32> {
         let failed = |what: &'static str| {
             move |e: io::Error| daemon::fail(exit_code::FAILED, &format!("{what}: {e}"))
@@ -60,7 +61,7 @@ impl Guard {
         let record = Record::of_this_process(guard_id).map_err(failed("/proc"))?;
         record.write(&run_dir).map_err(failed("guard.json"))?;
         let path = run_dir.join(SOCKET_FILE);
-        // The lock is ours, so a socket that is left belongs to no living guard.
+        // We hold the lock, so a leftover socket cannot belong to a running guard.
         match fs::remove_file(&path) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => {
                 return Err(failed("removing an old socket")(e));
@@ -93,7 +94,8 @@ impl Guard {
         Ok(guard)
     }
 
-    /// Serves until it is told to leave, or nobody has been there for long. Returns the exit code.
+    /// Serves requests until asked to exit or until the idle timeout expires. Returns the exit
+    /// code.
     pub fn run(&mut self) -> i32 {
         sys::log(&format!("ready as {}", self.record.guard_id));
         while !self.leave {
@@ -104,7 +106,7 @@ impl Guard {
         0
     }
 
-    /// Waits for something to happen and deals with it. Allocates nothing but for a start.
+    /// Waits for events and handles them. Allocates only for a start request.
     fn turn(&mut self) {
         let tree_fds = self.tree.as_ref().map(Tree::poll_fds).unwrap_or_default();
         let [control, init, watcher] = tree_fds;
@@ -120,13 +122,13 @@ impl Guard {
         // SAFETY: `polls` outlives the call.
         let rc = unsafe { libc::poll(polls.as_mut_ptr(), polls.len() as libc::nfds_t, timeout) };
         if rc < 0 && sys::last_errno() != libc::EINTR {
-            // Cannot be with valid arguments; better a short rest than a busy loop.
+            // Unreachable with valid arguments. Sleep briefly to avoid a busy loop.
             #[allow(clippy::disallowed_methods)] // the guard has no runtime to block
             std::thread::sleep(Duration::from_millis(1));
         }
         let [listener, client, control, init, watcher] = polls.map(|p| rc > 0 && p.revents != 0);
 
-        // Requests first: arming is what is urgent.
+        // Handle requests first, because extending the timer is urgent.
         if client {
             self.serve_client();
         }
@@ -134,13 +136,13 @@ impl Guard {
             self.read_control();
         }
         if init {
-            // What the init said before it died is still to be read.
+            // Drain the messages that the init sent before it died.
             self.read_control();
         }
         if init || self.tree.as_ref().is_some_and(Tree::is_settling) {
             self.settle();
         } else if watcher && let Some(tree) = &self.tree {
-            // First of all: the log can be on a disk that stands still.
+            // Kill before logging: the log file may be on a hung disk.
             let _ = tree.kill();
             sys::log("the watcher is dead: without it nothing fences, so the tree is killed");
         }
@@ -174,7 +176,7 @@ impl Guard {
         self.tree.as_ref().map_or(TreeState::Idle, Tree::state)
     }
 
-    /// The newest connection is the one that counts: an older client may be stuck.
+    /// Accepts a connection, which replaces the current one because the older client may be stuck.
     fn accept(&mut self) {
         let Ok(client) = socket::accept(self.listener.as_fd()) else { return };
         // SAFETY: cannot fail.
@@ -204,7 +206,7 @@ impl Guard {
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
                 Err(_) => return self.hang_up(),
             };
-            // A packet that was cut is longer than the buffer.
+            // A truncated packet reports a length greater than the buffer.
             let packet = self.packet_in.get(..n).ok_or(DecodeError::Header);
             match packet.and_then(Request::decode) {
                 Ok((id, request)) => self.serve(id, request),
@@ -214,7 +216,7 @@ impl Guard {
                 Err(DecodeError::Payload(id)) => {
                     self.reply(id, &Reply::Refused(Refusal::Malformed));
                 }
-                // Whoever speaks another language is not our agent.
+                // A peer that speaks another protocol is not the agent.
                 Err(DecodeError::Header) => {
                     self.reply(EVENT_ID, &Reply::Refused(Refusal::Malformed));
                     return self.hang_up();
@@ -228,7 +230,7 @@ impl Guard {
             Request::Arm(deadline) => self.arm(deadline).map(Reply::Armed),
             Request::Status => Ok(Reply::Status(Box::new(self.status()))),
             Request::Start(spec) => match self.start(&spec) {
-                // Answered when the postmaster's program runs, or does not.
+                // The reply is sent once the postmaster's exec has succeeded or failed.
                 Ok(()) => {
                     self.starting = Some(id);
                     return self.announce();
@@ -294,7 +296,7 @@ impl Guard {
         let Some(tree) = &self.tree else {
             return self.reply(id, &Reply::Refused(Refusal::NotRunning));
         };
-        // A watcher's file is gone with its tree; so is the need for a proof.
+        // The cgroup's descriptor is closed once the tree is empty, and no proof is needed then.
         if let TreeState::Empty(_) = tree.state() {
             return self.reply(id, &Reply::Refused(Refusal::TreeEnded));
         }
@@ -306,7 +308,7 @@ impl Guard {
     }
 
     fn read_control(&mut self) {
-        // The init says three things at most.
+        // The init sends at most three messages.
         for _ in 0..3 {
             let Some(message) = self.tree.as_mut().and_then(Tree::read_control) else { return };
             match (message, self.starting.take()) {
@@ -340,7 +342,7 @@ impl Guard {
                 None => sys::log("tree empty; killed"),
             }
             if let Some(id) = self.starting.take() {
-                // The init died before it could say why.
+                // The init died before it could report the cause.
                 self.reply(id, &Reply::Refused(Refusal::TreeEnded));
             }
             self.announce();
@@ -352,7 +354,8 @@ impl Guard {
         self.reply(EVENT_ID, &event);
     }
 
-    /// Sends without waiting. A client that does not read is hung up on: it can come back and ask.
+    /// Sends a reply without blocking. A client that does not read is disconnected, and can
+    /// reconnect and query the status.
     fn reply(&mut self, id: u32, reply: &Reply) {
         let Some(client) = &self.client else { return };
         reply.encode(id, &mut self.packet_out);

@@ -1,4 +1,4 @@
-//! Unix sockets that carry whole packets (`SOCK_SEQPACKET`) and descriptors.
+//! Helpers for `SOCK_SEQPACKET` Unix sockets, including descriptor passing.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
@@ -12,14 +12,14 @@ use nix::sys::socket::{
 
 const FLAGS: SockFlag = SockFlag::SOCK_CLOEXEC.union(SockFlag::SOCK_NONBLOCK);
 
-/// Connections that wait to be accepted.
+/// Length of the listen queue.
 const BACKLOG: i32 = 8;
 
 fn new_socket() -> io::Result<OwnedFd> {
     Ok(socket::socket(AddressFamily::Unix, SockType::SeqPacket, FLAGS, None)?)
 }
 
-/// Listens at `path`, where nothing may be. The file mode comes from the umask.
+/// Listens at `path`, which must not exist. The file mode comes from the umask.
 pub fn listen(path: &Path) -> io::Result<OwnedFd> {
     let fd = new_socket()?;
     socket::bind(fd.as_raw_fd(), &UnixAddr::new(path)?)?;
@@ -27,33 +27,33 @@ pub fn listen(path: &Path) -> io::Result<OwnedFd> {
     Ok(fd)
 }
 
-/// Accepts a connection.
 pub fn accept(listener: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     let fd = socket::accept4(listener.as_raw_fd(), FLAGS)?;
-    // SAFETY: the kernel just made this descriptor for us alone.
+    // SAFETY: the kernel just created this descriptor, and nothing else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
-/// Connects to the socket at `path` without waiting.
+/// Connects to the socket at `path` without blocking.
 pub fn connect(path: &Path) -> io::Result<OwnedFd> {
     let fd = new_socket()?;
     socket::connect(fd.as_raw_fd(), &UnixAddr::new(path)?)?;
     Ok(fd)
 }
 
-/// Two connected ends.
+/// Creates a connected socket pair.
 pub fn pair() -> io::Result<(OwnedFd, OwnedFd)> {
-    // Blocking: the init waits on its end. The guard's calls all say "do not wait" themselves.
+    // The pair is blocking because the init waits on its end. The guard passes MSG_DONTWAIT on each
+    // call.
     let flags = SockFlag::SOCK_CLOEXEC;
     Ok(socket::socketpair(AddressFamily::Unix, SockType::SeqPacket, None, flags)?)
 }
 
-/// The user at the other end of a connection.
+/// Returns the user ID of the peer.
 pub fn peer_uid(fd: &OwnedFd) -> io::Result<u32> {
     Ok(socket::getsockopt(fd, socket::sockopt::PeerCredentials)?.uid())
 }
 
-/// Sends one packet, with a descriptor beside it if given. Never waits: fails with `WouldBlock`.
+/// Sends one packet, optionally with a descriptor. Fails with `WouldBlock` instead of blocking.
 pub fn send(fd: BorrowedFd<'_>, packet: &[u8], pass: Option<BorrowedFd<'_>>) -> io::Result<()> {
     let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
     let sent = match pass {
@@ -69,15 +69,16 @@ pub fn send(fd: BorrowedFd<'_>, packet: &[u8], pass: Option<BorrowedFd<'_>>) -> 
     if sent == packet.len() { Ok(()) } else { Err(io::ErrorKind::WriteZero.into()) }
 }
 
-/// Takes one packet into `buf` and drops descriptors that come with it. Never waits. Returns its
-/// length, which exceeds `buf` where the packet was cut; zero is the end of the connection.
+/// Receives one packet into `buf` without blocking, and discards any passed descriptors. Returns
+/// the packet's full length, which exceeds `buf` if it was truncated. Zero means that the
+/// connection closed.
 pub fn recv(fd: BorrowedFd<'_>, buf: &mut [u8]) -> io::Result<usize> {
     let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_TRUNC;
     Ok(socket::recv(fd.as_raw_fd(), buf, flags)?)
 }
 
-/// Takes one packet into `buf`, and the descriptor that comes with it. Never waits. Returns its
-/// length, cut to `buf`; zero is the end of the connection.
+/// Receives one packet into `buf` without blocking, along with any passed descriptor. Returns the
+/// length, capped at the size of `buf`. Zero means that the connection closed.
 pub fn recv_with_fd(fd: BorrowedFd<'_>, buf: &mut [u8]) -> io::Result<(usize, Option<OwnedFd>)> {
     let mut control = cmsg_space!([RawFd; 1]);
     let mut iov = [IoSliceMut::new(buf)];
@@ -87,8 +88,8 @@ pub fn recv_with_fd(fd: BorrowedFd<'_>, buf: &mut [u8]) -> io::Result<(usize, Op
     for control in message.cmsgs()? {
         if let ControlMessageOwned::ScmRights(fds) = control {
             for fd in fds {
-                // SAFETY: the kernel just made this descriptor for us alone. One that is not
-                // kept is closed here.
+                // SAFETY: the kernel just created this descriptor, and nothing else owns it. Any
+                // earlier one is closed by the assignment.
                 passed = Some(unsafe { OwnedFd::from_raw_fd(fd) });
             }
         }

@@ -1,4 +1,4 @@
-//! What a guard is asked to start.
+//! Parameters of a start request to the guard.
 
 use std::ffi::CString;
 use std::io;
@@ -6,10 +6,9 @@ use std::path::PathBuf;
 
 use crate::status::FencingKind;
 
-/// User and groups that a process takes on.
+/// The user and groups that a process runs as.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Credentials {
-    /// User id.
     pub uid: u32,
     /// Primary group id.
     pub gid: u32,
@@ -18,8 +17,8 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Looks `user` up in the system's user and group databases. It may read files or ask a
-    /// directory service, so that it may block: never called by the guard.
+    /// Looks up `user` in the system's user and group databases. This may block on files or a
+    /// directory service, so the guard never calls it.
     pub fn of_user(user: &str) -> io::Result<Credentials> {
         let unknown = || io::Error::new(io::ErrorKind::NotFound, format!("no such user: {user}"));
         let entry = nix::unistd::User::from_name(user)?.ok_or_else(unknown)?;
@@ -33,29 +32,30 @@ impl Credentials {
     }
 }
 
-/// The program that becomes the first process of the tree, and its surroundings. Nothing is
-/// inherited from the guard: what is not named here, the program does not have.
+/// The program to run in the tree, and its execution environment. The program inherits nothing from
+/// the guard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StartSpec {
     /// Absolute path of the program.
     pub program: PathBuf,
-    /// Arguments, the program's own name first. PostgreSQL finds its installation by it, so that
-    /// it has to be the absolute path again.
+    /// Arguments, starting with the program name. PostgreSQL locates its installation from that
+    /// name, so it must be the absolute path.
     pub argv: Vec<String>,
     /// The whole environment.
     pub env: Vec<(String, String)>,
-    /// User and groups to change to; `None` keeps the guard's.
+    /// User and groups to switch to. `None` keeps the guard's.
     pub credentials: Option<Credentials>,
     /// Working directory, opened with the new credentials.
     pub working_dir: PathBuf,
-    /// File to which standard output and error are appended; made with mode 0600 by the new user.
+    /// File to which standard output and error are appended. It is created with mode 0600 as the
+    /// new user.
     pub log_file: PathBuf,
     /// File mode creation mask, such as `0o077`.
     pub umask: u32,
-    /// An empty cgroup v2 directory that the guard may use where PID namespaces are not permitted.
+    /// An empty cgroup v2 directory that the guard may use if PID namespaces are not permitted.
     pub cgroup: Option<PathBuf>,
-    /// Accept [`FencingKind::BestEffort`] where nothing better works.
+    /// Accept [`FencingKind::BestEffort`] if no stronger method works.
     pub best_effort: bool,
-    /// Use this kind of fencing and no other. `BestEffort` needs `best_effort` as well.
+    /// Use only this fencing method. `BestEffort` also requires `best_effort`.
     pub only: Option<FencingKind>,
 }

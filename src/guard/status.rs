@@ -1,4 +1,4 @@
-//! What a guard says about itself and its process tree.
+//! Status types of the guard and its process tree.
 
 use std::fmt;
 
@@ -9,19 +9,20 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum FencingKind {
-    /// A PID namespace: the kernel kills every process in it when its init dies, and the init
-    /// dies with the guard. Nothing of ours has to run.
+    /// A PID namespace. The init dies with the guard, and the kernel then kills every process in
+    /// the namespace. No Quorate code has to run.
     PidNamespace,
-    /// A delegated cgroup v2: a watcher process writes `cgroup.kill` when the guard dies. It
-    /// fails to fence where guard *and* watcher are stopped; the postmaster dies even then.
+    /// A delegated cgroup v2. A watcher process writes to `cgroup.kill` when the guard dies.
+    /// Fencing fails if both the guard and the watcher are stopped, although the postmaster still
+    /// dies.
     Cgroup,
-    /// Only the postmaster is sure to die with the guard. Orphaned backends may go on. No proof
-    /// of emptiness exists after the guard's death.
+    /// Only the postmaster is guaranteed to die with the guard. Orphaned backends may keep running,
+    /// and after the guard's death the tree cannot be proven empty.
     BestEffort,
 }
 
 impl FencingKind {
-    /// True where a lease may rest on it without the operator's consent.
+    /// Checks whether a lease may rely on this method without the operator's consent.
     pub fn is_fence(self) -> bool {
         self != FencingKind::BestEffort
     }
@@ -37,18 +38,18 @@ impl fmt::Display for FencingKind {
     }
 }
 
-/// How a process ended.
+/// The exit status of a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Exit {
-    /// It called `exit` with this code. PostgreSQL's postmaster: 0 after an orderly shutdown.
+    /// The process exited with this code. The postmaster exits with 0 after a clean shutdown.
     Code(i32),
-    /// This signal killed it.
+    /// The process was killed by this signal.
     Signal(i32),
 }
 
 impl Exit {
-    /// From the status word of `waitpid(2)`; `None` where it is not an end.
+    /// Converts a `waitpid(2)` status. Returns `None` if the process has not terminated.
     pub fn from_wait_status(status: i32) -> Option<Exit> {
         if libc::WIFEXITED(status) {
             Some(Exit::Code(libc::WEXITSTATUS(status)))
@@ -69,41 +70,39 @@ impl fmt::Display for Exit {
     }
 }
 
-/// The life of a process tree. It only ever moves down this list; a guard has one tree.
+/// Lifecycle state of a guard's single process tree. It only moves forward through this list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TreeState {
     /// Nothing was started yet.
     Idle,
-    /// The init exists, the postmaster's program does not run yet.
+    /// The init exists, but the postmaster has not been executed yet.
     Starting,
-    /// The postmaster's program runs.
+    /// The postmaster is running.
     Running,
-    /// The postmaster is dead; other processes of the tree may be alive for some milliseconds.
+    /// The postmaster has exited. Other processes of the tree may remain for a few milliseconds.
     PostmasterExited(Exit),
-    /// No process of the tree is left. The status is the postmaster's; `None` where it never ran
-    /// or was killed together with the init, before anybody could ask.
+    /// All processes of the tree have exited. Holds the postmaster's exit status, or `None` if it
+    /// never ran or was killed together with the init before it was reaped.
     Empty(Option<Exit>),
-    /// Seen by clients only: the connection ended, so that nothing is known. The tree may live.
+    /// Client side only: the connection closed, so the state is unknown. The tree may be alive.
     Lost,
 }
 
-/// Answer to a status request.
+/// Reply to a status request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
-    /// The guard's identity.
     pub guard_id: GuardId,
-    /// The guard's process id.
     pub guard_pid: i32,
-    /// The init's process id, as seen by the guard, also after its end; `None` before a start.
+    /// PID of the init in the guard's namespace, kept after the init exits. `None` before a start.
     pub init_pid: Option<i32>,
-    /// The postmaster's process id, as seen by the guard. It is not the number in
-    /// `postmaster.pid`, which is the one inside the namespace.
+    /// PID of the postmaster in the guard's namespace. It differs from `postmaster.pid`, which
+    /// holds the PID inside the tree's namespace.
     pub postmaster_pid: Option<i32>,
-    /// Where the tree is in its life.
     pub tree: TreeState,
-    /// When the kernel will kill the guard; `None` where it was never armed or the tree is empty.
+    /// Time at which the kernel will kill the guard. `None` if the timer was never armed or the
+    /// tree is empty.
     pub deadline: Option<BootTime>,
-    /// The fence in use; `None` before a start.
+    /// Fencing method in use. `None` before a start.
     pub fencing: Option<FencingKind>,
 }

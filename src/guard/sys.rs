@@ -1,4 +1,4 @@
-//! System calls that the standard library does not offer, and facts from `/proc`.
+//! Wrappers for system calls that the standard library lacks, and readers for `/proc`.
 
 use std::fs;
 use std::io::{self, Write};
@@ -7,18 +7,17 @@ use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use quorate_host::clock::boot_now;
 use quorate_types::BootTime;
 
-/// The error number of `error`; `EIO` where it has none.
+/// Returns the `errno` of `error`, or `EIO` if it has none.
 pub fn errno_of(error: &io::Error) -> i32 {
     error.raw_os_error().unwrap_or(libc::EIO)
 }
 
-/// The error number that the last system call left.
+/// Returns the `errno` of the last system call.
 pub fn last_errno() -> i32 {
     errno_of(&io::Error::last_os_error())
 }
 
-/// Opens a descriptor of process `pid`. It refers to that process for good, even once the number
-/// is used again.
+/// Opens a pidfd for `pid`. It keeps referring to that process even if the PID is reused.
 pub fn pidfd_open(pid: i32) -> io::Result<OwnedFd> {
     // SAFETY: takes two integers; the result is checked.
     let fd = unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) };
@@ -40,25 +39,25 @@ pub fn pidfd_send_signal(pidfd: BorrowedFd<'_>, signal: i32) -> io::Result<()> {
     if rc == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// The number of the process behind `pidfd`, as this process sees it; `None` once it is reaped.
+/// Returns the PID behind `pidfd` in this process's namespace, or `None` once the process has been
+/// reaped.
 pub fn pidfd_pid(pidfd: BorrowedFd<'_>) -> io::Result<Option<i32>> {
     let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", pidfd.as_raw_fd()))?;
     let pid = info.lines().find_map(|line| line.strip_prefix("Pid:")?.trim().parse().ok());
     Ok(pid.filter(|pid| *pid > 0))
 }
 
-/// Which side of a fork this is.
+/// The result of a fork, in the parent or in the child.
 pub enum Forked {
-    /// The new process.
     Child,
-    /// The caller: number and descriptor of the new process.
+    /// Holds the child's PID and pidfd.
     Parent(i32, OwnedFd),
 }
 
-/// `fork(2)` with clone flags, and with a pidfd for the parent.
+/// Like `fork(2)`, but takes clone flags and returns a pidfd to the parent.
 ///
 /// # Safety
-/// The caller has one thread only, so that no lock is held by a thread that the child lacks.
+/// The caller must be single-threaded, so that the child inherits no lock held by another thread.
 pub unsafe fn fork_with(flags: libc::c_int) -> io::Result<Forked> {
     let mut pidfd: RawFd = -1;
     let flags = flags | libc::SIGCHLD | libc::CLONE_PIDFD;
@@ -86,13 +85,14 @@ pub unsafe fn fork_with(flags: libc::c_int) -> io::Result<Forked> {
 
 fn owned(fd: i64) -> io::Result<OwnedFd> {
     match RawFd::try_from(fd) {
-        // SAFETY: the kernel just made this descriptor for us alone.
+        // SAFETY: the kernel just created this descriptor, and nothing else owns it.
         Ok(fd) if fd >= 0 => Ok(unsafe { OwnedFd::from_raw_fd(fd) }),
         _ => Err(io::Error::last_os_error()),
     }
 }
 
-/// Waits for child `pid`; with `block` until it ends. `None`: it lives, or is no child of ours.
+/// Reaps child `pid`, waiting for it to exit if `block` is set. Returns its PID and status, or
+/// `None` if it is still running or is not our child.
 pub fn wait_child(pid: i32, block: bool) -> Option<(i32, i32)> {
     let mut status = 0;
     loop {
@@ -106,8 +106,8 @@ pub fn wait_child(pid: i32, block: bool) -> Option<(i32, i32)> {
     }
 }
 
-/// Waits until `fd` is readable, which for a pidfd means that the process is dead. False: `end`
-/// came first.
+/// Waits until `fd` is readable, which for a pidfd means that the process has exited. Returns false
+/// if the deadline passes first.
 pub fn wait_readable(fd: BorrowedFd<'_>, end: BootTime) -> bool {
     loop {
         let left = end.since(boot_now());
@@ -125,15 +125,16 @@ pub fn wait_readable(fd: BorrowedFd<'_>, end: BootTime) -> bool {
     }
 }
 
-/// When process `pid` was started, in clock ticks after boot: field 22 of `/proc/PID/stat`, see
-/// proc(5). With the boot id it tells two processes of one number apart. `None`: no such process.
+/// Returns the start time of process `pid` in clock ticks since boot (field 22 of `/proc/PID/stat`,
+/// see proc(5)), or `None` if there is no such process. With the boot ID, it distinguishes
+/// processes that had the same PID.
 pub fn start_ticks(pid: i32) -> io::Result<Option<u64>> {
     let stat = match fs::read_to_string(format!("/proc/{pid}/stat")) {
         Ok(stat) => stat,
         Err(e) if matches!(errno_of(&e), libc::ENOENT | libc::ESRCH) => return Ok(None),
         Err(e) => return Err(e),
     };
-    // The second field is the name in brackets, which may hold blanks and brackets itself.
+    // The second field is the name in parentheses, which may itself contain spaces and parentheses.
     let ticks = stat
         .rsplit_once(')')
         .and_then(|(_, rest)| rest.split_ascii_whitespace().nth(19))
@@ -141,21 +142,21 @@ pub fn start_ticks(pid: i32) -> io::Result<Option<u64>> {
     ticks.map(Some).ok_or_else(|| io::Error::other(format!("/proc/{pid}/stat has no field 22")))
 }
 
-/// The id of this boot of the machine.
+/// Returns the kernel's boot ID.
 pub fn boot_id() -> io::Result<String> {
     Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }
 
-/// The PID namespace of this process, in which its process numbers mean something.
+/// Returns the identifier of this process's PID namespace.
 pub fn pid_namespace() -> io::Result<String> {
     let link = fs::read_link("/proc/self/ns/pid")?;
     Ok(link.to_string_lossy().into_owned())
 }
 
-/// Keeps the guard's memory from being paged out, where that is permitted. `MCL_ONFAULT`: only
-/// pages that are used, since the guard is a small part of a large program.
+/// Locks the guard's memory against paging, if permitted. `MCL_ONFAULT` locks only the pages in
+/// use, because the guard is a small part of a large binary.
 pub fn lock_memory() -> io::Result<()> {
-    // With a limit, later allocations could fail for having to be locked as well.
+    // Under a memlock limit, MCL_FUTURE could make later allocations fail.
     let future = if memory_lock_is_unlimited() { libc::MCL_FUTURE } else { 0 };
     // SAFETY: changes no memory.
     let rc = unsafe { libc::mlockall(libc::MCL_CURRENT | libc::MCL_ONFAULT | future) };
@@ -177,7 +178,7 @@ fn memory_lock_is_unlimited() -> bool {
         .is_some_and(|bits| bits >> CAP_IPC_LOCK & 1 == 1)
 }
 
-/// A line to the guard's log. Failing to write it (a full disk) must not matter.
+/// Writes a line to the guard's log file. Write errors, such as a full disk, are ignored.
 pub fn log(line: &str) {
     let _ = writeln!(io::stderr(), "guard {}: {line}", std::process::id());
 }

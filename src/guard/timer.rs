@@ -1,4 +1,4 @@
-//! The deadline: a kernel timer of the guard that kills the guard.
+//! The fencing deadline: a kernel timer that kills the guard.
 
 use std::time::Duration;
 
@@ -10,31 +10,31 @@ use quorate_types::BootTime;
 
 use crate::refusal::Refusal;
 
-/// A deadline further away than this is taken for a mistake in a unit.
+/// A deadline further ahead than this is rejected as a likely unit error.
 const DEADLINE_AHEAD_MAX: Duration = Duration::from_secs(3600);
 
-/// The deadline in force and the timer that holds it. The kernel sends SIGKILL when it comes: no
-/// code of the guard has to run, so that a stopped or stuck guard dies as well.
+/// The current deadline and its kernel timer. The kernel sends SIGKILL on expiry, so even a stopped
+/// or stuck guard dies.
 pub struct Deadline {
     timer: Timer,
     in_force: Option<BootTime>,
 }
 
 impl Deadline {
-    /// Makes the timer, not armed. It belongs to this process: a fork does not inherit it.
+    /// Creates an unarmed timer. Forked children do not inherit it.
     pub fn new() -> nix::Result<Deadline> {
         let event =
             SigEvent::new(SigevNotify::SigevSignal { signal: Signal::SIGKILL, si_value: 0 });
         Ok(Deadline { timer: Timer::new(ClockId::CLOCK_BOOTTIME, event)?, in_force: None })
     }
 
-    /// When the guard will be killed.
+    /// Returns the time at which the guard will be killed.
     pub fn in_force(&self) -> Option<BootTime> {
         self.in_force
     }
 
-    /// Moves the deadline forward to `deadline`. It never moves back: a lease that was promised
-    /// until then cannot be shortened by a request that was delayed.
+    /// Extends the deadline to `deadline`. It never moves back, so a delayed request cannot shorten
+    /// a lease that was already promised.
     pub fn arm(&mut self, deadline: BootTime, now: BootTime) -> Result<BootTime, Refusal> {
         if deadline <= now {
             return Err(Refusal::DeadlinePassed);
@@ -51,14 +51,14 @@ impl Deadline {
         Ok(deadline)
     }
 
-    /// Takes the deadline away: the tree is empty and there is nothing left to fence.
+    /// Cancels the timer, once the tree is empty and there is nothing left to fence.
     pub fn disarm(&mut self) {
-        // Should the kernel refuse, the guard dies at its deadline: safe.
+        // Ignoring a failure is safe: the guard then dies at its deadline.
         let _ = self.set(Duration::ZERO);
         self.in_force = None;
     }
 
-    /// An absolute time; zero disarms, see timer_settime(2).
+    /// Sets an absolute expiry time. Zero disarms the timer, see timer_settime(2).
     fn set(&mut self, at: Duration) -> nix::Result<()> {
         let at = Expiration::OneShot(TimeSpec::from_duration(at));
         self.timer.set(at, TimerSetTimeFlags::TFD_TIMER_ABSTIME)

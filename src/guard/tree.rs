@@ -1,4 +1,4 @@
-//! The process tree of a guard: how it is started, fenced, and seen to end.
+//! The guard's process tree: starting it, fencing it and detecting its exit.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
@@ -14,19 +14,19 @@ use crate::spec::StartSpec;
 use crate::status::{Exit, FencingKind, TreeState};
 use crate::sys::{self, Forked};
 
-/// What a start needs from the guard.
+/// Guard state needed to start a process tree.
 pub struct Surroundings<'a> {
-    /// Directory of the record.
+    /// Directory that holds the guard's record.
     pub run_dir: &'a Path,
-    /// The record of a guard that has started nothing.
+    /// The guard's record from before the start.
     pub record: &'a Record,
     /// The locked file, which the init keeps open.
     pub lock: BorrowedFd<'a>,
-    /// The value of `oom_score_adj` that the guard was started with.
+    /// The guard's original `oom_score_adj`.
     pub oom_score_adj: Option<&'a str>,
 }
 
-/// A started tree.
+/// A started process tree.
 pub struct Tree {
     kind: FencingKind,
     init_pid: i32,
@@ -39,7 +39,7 @@ pub struct Tree {
     fence: Option<(Cgroup, Watcher)>,
 }
 
-/// A forked init that waits for the word to go.
+/// A forked init that is waiting for the `GO` message.
 struct Init {
     pid: i32,
     pidfd: OwnedFd,
@@ -61,23 +61,24 @@ impl Init {
         }
     }
 
-    /// Ends an init that has not started anything.
+    /// Kills and reaps an init that has not started anything.
     fn abandon(self) {
         let _ = sys::pidfd_send_signal(self.pidfd.as_fd(), libc::SIGKILL);
         sys::wait_child(self.pid, true);
     }
 }
 
-/// Starts a tree with the strongest fence that works and that `spec` permits. On failure nothing
-/// runs. The postmaster's own failure comes later, see [`Tree::read_control`].
+/// Starts a tree with the strongest working fencing method that `spec` permits. On failure, no
+/// process is left running. A failure of the postmaster itself is reported later by
+/// [`Tree::read_control`].
 pub fn start(spec: &StartSpec, around: &Surroundings<'_>) -> Result<Tree, Refusal> {
     let failed = |stage| move |e: io::Error| Refusal::Failed { stage, errno: sys::errno_of(&e) };
     let prepared = Prepared::new(spec, around.oom_score_adj).map_err(|_| Refusal::Malformed)?;
     let (kind, init, fence) = fork_fenced(spec, &prepared, around)?;
 
-    // The record comes before the word to go: what it does not name never started anything.
+    // Write the record before sending GO, so that an unrecorded init never starts anything.
     let recorded = sys::start_ticks(init.pid).and_then(|init_starttime| {
-        // It waits for us and is not reaped, so it is there.
+        // The init is waiting for us and has not been reaped, so it exists.
         let init_starttime = init_starttime.ok_or(io::ErrorKind::NotFound)?;
         Record {
             init_pid: Some(init.pid),
@@ -119,8 +120,8 @@ fn fork_fenced(
     let fork = |flags, kind| Init::fork(flags, kind, prepared, around.lock);
     let (mut pid_namespace, mut user_namespace, mut cgroup) = (0, 0, 0);
     if wanted(FencingKind::PidNamespace) {
-        // Never CLONE_NEWIPC: the shared-memory interlock that keeps a second postmaster off the
-        // data directory works across PID namespaces only while IPC is shared.
+        // Never use CLONE_NEWIPC: the shared memory interlock that keeps a second postmaster out of
+        // the data directory works across PID namespaces only if IPC is shared.
         match fork(libc::CLONE_NEWPID, FencingKind::PidNamespace) {
             Ok(init) => return Ok((FencingKind::PidNamespace, init, None)),
             Err(e) => pid_namespace = not_permitted(&e)?,
@@ -143,7 +144,7 @@ fn fork_fenced(
         }
     }
     if spec.best_effort && wanted(FencingKind::BestEffort) {
-        // The guard too becomes the parent of orphans, to end those that the init leaves behind.
+        // The guard also becomes a subreaper, to kill the orphans that the init leaves behind.
         // SAFETY: integers only.
         unsafe { libc::prctl(libc::PR_SET_CHILD_SUBREAPER, 1) };
         let init = fork(0, FencingKind::BestEffort)
@@ -153,7 +154,8 @@ fn fork_fenced(
     Err(Refusal::NoFencing { pid_namespace, user_namespace, cgroup })
 }
 
-/// The error number, where the error means that this system does not permit such a namespace.
+/// Returns the `errno` if the error means that the system does not permit such a namespace. Any
+/// other error is a refusal.
 fn not_permitted(e: &io::Error) -> Result<i32, Refusal> {
     match sys::errno_of(e) {
         errno @ (libc::EPERM | libc::ENOSPC | libc::EINVAL | libc::EUSERS) => Ok(errno),
@@ -167,7 +169,7 @@ fn fork_in_cgroup(
 ) -> io::Result<(Init, (Cgroup, Watcher))> {
     let cgroup = Cgroup::open(dir)?;
     if cgroup.is_populated()? {
-        // Somebody else's processes would be killed, or hide that ours are gone.
+        // Unrelated processes would be killed, or would hide that ours have exited.
         return Err(io::Error::from_raw_os_error(libc::EBUSY));
     }
     let watcher = cgroup.watch()?;
@@ -179,19 +181,20 @@ fn fork_in_cgroup(
     Ok((init, (cgroup, watcher)))
 }
 
-/// Maps user and groups of the namespace to themselves, so that files look the same inside.
+/// Writes identity UID and GID maps for the user namespace, so that file ownership looks the same
+/// inside it.
 fn write_user_maps(pid: i32, spec: &StartSpec) -> io::Result<()> {
     // SAFETY: cannot fail.
     let (uid, gid) = unsafe { (libc::geteuid(), libc::getegid()) };
     let (mut uids, mut gids) = (vec![uid], vec![gid]);
     match spec.credentials.as_ref().filter(|c| c.uid != uid) {
-        // More than one's own user needs CAP_SETUID and CAP_SETGID outside.
+        // Mapping other users requires CAP_SETUID and CAP_SETGID in the parent namespace.
         Some(c) => {
             uids.push(c.uid);
             gids.push(c.gid);
             gids.extend_from_slice(&c.groups);
         }
-        // The kernel's condition for mapping a group without CAP_SETGID.
+        // The kernel requires this to map a group without CAP_SETGID.
         None => fs::write(format!("/proc/{pid}/setgroups"), "deny")?,
     }
     fs::write(format!("/proc/{pid}/uid_map"), identity_map(uids))?;
@@ -205,28 +208,26 @@ fn identity_map(mut ids: Vec<u32>) -> String {
 }
 
 impl Tree {
-    /// The fence in use.
+    /// Returns the fencing method in use.
     pub fn kind(&self) -> FencingKind {
         self.kind
     }
 
-    /// The init's process id.
     pub fn init_pid(&self) -> i32 {
         self.init_pid
     }
 
-    /// The postmaster's process id, while it is known.
+    /// Returns the postmaster's PID, if known.
     pub fn postmaster_pid(&self) -> Option<i32> {
         self.postmaster.as_ref().and_then(|(pid, _)| *pid)
     }
 
-    /// Where the tree is in its life.
     pub fn state(&self) -> TreeState {
         self.state
     }
 
-    /// The descriptors to poll: messages from the init, its death, and the watcher's death. The
-    /// first two are `None` once the init is dead.
+    /// Returns the descriptors to poll for the init's messages, the init's exit and the watcher's
+    /// exit. All are `None` once the init has exited.
     pub fn poll_fds(&self) -> [Option<BorrowedFd<'_>>; 3] {
         let alive = !self.init_dead;
         [
@@ -236,12 +237,13 @@ impl Tree {
         ]
     }
 
-    /// True while processes may be left that only asking again can tell.
+    /// Checks whether the init has exited but other processes may remain, which only polling can
+    /// detect.
     pub fn is_settling(&self) -> bool {
         self.init_dead && !matches!(self.state, TreeState::Empty(_))
     }
 
-    /// The descriptor by which a client proves that the tree is empty.
+    /// Returns the descriptor with which a client proves that the tree is empty.
     pub fn proof(&self) -> BorrowedFd<'_> {
         match &self.fence {
             Some((cgroup, _)) => cgroup.events(),
@@ -249,7 +251,7 @@ impl Tree {
         }
     }
 
-    /// Takes one message of the init. `None`: there is none now.
+    /// Receives one message from the init, or `None` if none is pending.
     pub fn read_control(&mut self) -> Option<Message> {
         let mut buf = [0u8; init::MESSAGE_BYTES_MAX];
         let (n, passed) = socket::recv_with_fd(self.control.as_fd(), &mut buf).ok()?;
@@ -274,8 +276,8 @@ impl Tree {
         Some(message)
     }
 
-    /// To be called once the init's descriptor is readable, and then until it says that the tree
-    /// is empty.
+    /// Reaps the init and kills any remaining processes. Call it when the init's pidfd becomes
+    /// readable, and repeatedly until the state is `Empty`.
     pub fn settle(&mut self) {
         if !self.init_dead {
             self.init_dead = true;
@@ -283,7 +285,8 @@ impl Tree {
             sys::wait_child(self.init_pid, false);
         }
         let empty = match (&self.fence, self.kind) {
-            // The kernel lets the init die only after everything in its namespace is gone.
+            // The init of a PID namespace finishes exiting only after all other processes in it are
+            // gone.
             (None, FencingKind::PidNamespace) => true,
             (Some((cgroup, _)), _) => {
                 let _ = cgroup.kill();
@@ -304,7 +307,7 @@ impl Tree {
             .map_err(|e| Refusal::System { errno: sys::errno_of(&e) })
     }
 
-    /// Kills the whole tree. Its end is reported by [`Tree::settle`].
+    /// Kills the whole tree. [`Tree::settle`] detects when it has exited.
     pub fn kill(&self) -> Result<(), Refusal> {
         if self.init_dead {
             return Ok(());
@@ -317,17 +320,18 @@ impl Tree {
     }
 }
 
-/// Kills the processes that fell to the guard when the init died, and reaps them. True: none left.
+/// Kills and reaps the processes that were reparented to the guard when the init died. Returns true
+/// if none remain.
 fn kill_orphans() -> bool {
-    // A child that dies hands its own children on to us, so that this is asked again and again.
+    // The children of a killed process are reparented to us too, so the caller must repeat this.
     let children = fs::read_to_string("/proc/thread-self/children").unwrap_or_default();
     for pid in children.split_ascii_whitespace().filter_map(|pid| pid.parse::<i32>().ok()) {
-        // SAFETY: our own child, not reaped yet, so that the number is still its own.
+        // SAFETY: this is our own unreaped child, so its PID cannot have been reused.
         unsafe { libc::kill(pid, libc::SIGKILL) };
     }
     while sys::wait_child(-1, false).is_some() {}
     // SAFETY: a null status is allowed.
     let rc = unsafe { libc::waitpid(-1, std::ptr::null_mut(), libc::WNOHANG) };
-    // There is no child, dead or alive.
+    // ECHILD: no running or zombie child remains.
     rc == -1 && sys::last_errno() == libc::ECHILD
 }

@@ -1,10 +1,10 @@
-//! The runtime of production: tokio, with CLOCK_BOOTTIME as its time.
+//! Production async runtime: tokio with timers on CLOCK_BOOTTIME.
 //!
-//! Owns [`BootRuntime`]. tokio's own timers run on CLOCK_MONOTONIC, which stands still while the
-//! machine is suspended; every timer here re-checks CLOCK_BOOTTIME whenever it is polled, so that
-//! an election timeout or a lease measured by openraft counts the suspend.
+//! tokio's timers use CLOCK_MONOTONIC, which stops while the machine is suspended. Every timer of
+//! [`BootRuntime`] rechecks CLOCK_BOOTTIME when polled, so that openraft's election timeouts and
+//! leases include suspended time.
 
-// This is the wrapper that everything else has to use instead of tokio.
+// This is the wrapper that all other code must use instead of tokio.
 #![allow(clippy::disallowed_methods)]
 
 use std::fmt;
@@ -14,7 +14,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-/// The runtime that everything which waits is generic over.
+/// The runtime trait that all async code is generic over.
 pub use openraft_rt::AsyncRuntime;
 use openraft_rt::OptionalSend;
 use openraft_rt_tokio::{TokioMpsc, TokioMutex, TokioOneshot, TokioRuntime, TokioWatch};
@@ -91,13 +91,13 @@ impl Future for BootSleep {
             if self.timer.as_mut().poll(cx).is_pending() {
                 return Poll::Pending;
             }
-            // tokio rounds to milliseconds and counts another clock: the rest is slept again.
+            // tokio rounds to milliseconds and uses another clock, so sleep again for the
+            // remainder.
             self.timer.as_mut().reset(tokio::time::Instant::now() + left);
         }
     }
 }
 
-/// The deadline came first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("deadline has elapsed")]
 pub struct Elapsed;

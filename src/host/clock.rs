@@ -1,18 +1,17 @@
-//! Time: the one place that reads a clock.
+//! The `Clock` trait and the system clock.
 //!
-//! Owns the `Clock` trait and the clock of a real machine. Everything that decides takes a
-//! [`BootTime`] as a parameter instead.
+//! Only this module reads a clock. Decision logic takes a [`BootTime`] as a parameter instead.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use quorate_types::{BootTime, WallMillis};
 
-/// A source of time. Production reads the kernel's; the simulator has its own.
+/// A time source. Production uses the kernel's clocks, and the simulator has its own.
 pub trait Clock: Send + Sync + 'static {
-    /// CLOCK_BOOTTIME: monotonic, counts suspend.
+    /// Returns `CLOCK_BOOTTIME`, which is monotonic and includes suspend.
     fn now(&self) -> BootTime;
 
-    /// Wall-clock time, for people and histories only. Nothing is decided by it.
+    /// Returns the wall-clock time, for display and history only. No decision depends on it.
     fn wall(&self) -> WallMillis;
 }
 

@@ -1,4 +1,4 @@
-//! Room on the file system of a path.
+//! Free disk space and inodes of a file system.
 
 use std::io;
 use std::path::Path;
@@ -6,10 +6,11 @@ use std::path::Path;
 use nix::sys::statvfs::statvfs;
 use quorate_types::space::{Inodes, Space};
 
-/// Room on the file system of `path`, as its users without privileges have it. It waits for the disk.
+/// Returns the space available to unprivileged users on the file system of `path`. May block on the
+/// disk.
 ///
 /// # Errors
-/// There is no such path, or the system does not say.
+/// Fails if the path does not exist or `statvfs` fails.
 pub fn space(path: &Path) -> io::Result<Space> {
     let found = statvfs(path)?;
     let (unit, free) = (found.fragment_size(), found.blocks_available());

@@ -1,6 +1,7 @@
-//! What every process here needs: the clock, priorities, names of other hosts, room on disks, small files, and values that change.
+//! Host utilities shared by all processes: clock, CPU priority, DNS cache, disk space, atomic files
+//! and a watch channel.
 //!
-//! Owns no rule of the product.
+//! This crate contains no product logic.
 
 pub mod boot_runtime;
 pub mod clock;

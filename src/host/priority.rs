@@ -1,22 +1,23 @@
-//! Who comes first for a processor.
+//! CPU scheduling priority of the guard and the daemon.
 //!
-//! When a primary is lost all its clients connect anew, and each login is a process. The few milliseconds of a renewal, or
-//! of a step of a takeover, must not wait behind those. Without CAP_SYS_NICE nothing changes.
+//! When a primary fails, all its clients reconnect, and each login forks a process. A lease renewal
+//! or a failover step takes a few milliseconds and must not queue behind them. Without
+//! `CAP_SYS_NICE`, the priority stays unchanged.
 
-/// The niceness of the guard: far above ordinary processes, and not the very highest.
+/// Nice value of the guard: far above ordinary processes, but not the highest priority.
 pub const GUARD: i32 = -15;
-/// That of the daemon, which also answers strangers.
+/// Nice value of the daemon, which also serves untrusted clients.
 pub const DAEMON: i32 = -10;
 
-/// Whether nobody has chosen a niceness or a policy for this thread.
+/// Checks whether this thread has the default nice value and scheduling policy.
 pub fn is_usual() -> bool {
-    // SAFETY: both take numbers alone; 0 is this thread.
+    // SAFETY: both calls take only integers. 0 means this thread.
     let (nice, policy) =
         unsafe { (libc::getpriority(libc::PRIO_PROCESS, 0), libc::sched_getscheduler(0)) };
     nice == 0 && policy & !libc::SCHED_RESET_ON_FORK == libc::SCHED_OTHER
 }
 
-/// Gives this thread a niceness. Threads and programs that it starts do not inherit it.
+/// Sets this thread's nice value. Threads and processes that it starts do not inherit the value.
 pub fn raise_thread(nice: i32) {
     let param = libc::sched_param { sched_priority: 0 };
     // SAFETY: `param` outlives the call.
@@ -28,28 +29,30 @@ pub fn raise_thread(nice: i32) {
     }
 }
 
-/// The same for a thread of the daemon, unless the operator has chosen otherwise.
+/// Raises the priority of a daemon thread, unless the operator has set a nice value or policy.
 pub fn raise_daemon_thread() {
     if is_usual() {
         raise_thread(DAEMON);
     }
 }
 
-/// Gives a niceness to the session that this process leads. Outside of control groups the kernel shares processors among
-/// sessions first (manual page sched(7), "autogroup"), and every process of PostgreSQL is one.
+/// Sets the nice value of the session, if this process leads it. Outside of cgroups, the kernel
+/// first shares CPU time among sessions (see "autogroup" in sched(7)), and every PostgreSQL process
+/// is its own session.
 pub fn raise_session(nice: i32) {
-    // SAFETY: both take numbers alone.
+    // SAFETY: both calls take only integers.
     if unsafe { libc::getsid(0) == libc::getpid() } {
         let _ = std::fs::write("/proc/self/autogroup", nice.to_string());
     }
 }
 
-/// Leaves that session, and its process group. For a program that is being started: it is safe between fork and exec.
+/// Moves a child process out of the prioritized session and its process group. Safe to call between
+/// fork and exec.
 ///
 /// # Errors
-/// The process leads a group already.
+/// Fails if the process is already a process group leader.
 pub fn leave_session() -> std::io::Result<()> {
-    // SAFETY: it takes nothing.
+    // SAFETY: takes no arguments.
     match unsafe { libc::setsid() } {
         -1 => Err(std::io::Error::last_os_error()),
         _ => Ok(()),

@@ -1,10 +1,11 @@
-//! Names of hosts: what the resolver says, and what it said last where it says nothing.
+//! DNS resolution with a persistent cache that serves stale addresses when the resolver is
+//! unavailable.
 //!
-//! Owns the memory of that, one in a process, and its file. A resolver that is lost must not take
-//! more with it: neither the way to other nodes, nor a standby's to its primary, nor the start of a
-//! node. Whatever it answers counts, also that there is no such name. Imports nothing of this crate.
+//! There is one cache per process. A DNS outage must not break connections between nodes,
+//! replication or node startup. Any definite response from the resolver overrides the cache,
+//! including "no such name".
 
-// The place that asks the real resolver.
+// This module calls the real resolver.
 #![allow(clippy::disallowed_methods)]
 
 use std::collections::BTreeMap;
@@ -19,12 +20,12 @@ use tracing::{info, warn};
 
 use crate::small_file;
 
-/// How long an answer is waited for where there is an older one.
+/// Time to wait for the resolver before falling back to a cached result.
 const PATIENCE: Duration = Duration::from_millis(250);
-/// So many names are remembered.
+/// Maximum number of cached host names.
 const NAMES_MAX: usize = 256;
-/// What the C library says of a name that it knows not to exist. Everything else is no answer: no
-/// server, no network, a server that failed.
+/// The C library's messages for a name that definitely does not exist. Any other error (no server,
+/// no network, server failure) counts as no response.
 const NO_SUCH_NAME: [&str; 4] = [
     "Name or service not known",
     "No address associated with hostname",
@@ -32,15 +33,15 @@ const NO_SUCH_NAME: [&str; 4] = [
     "Name has no usable address",
 ];
 
-/// The file of a node, below its `data_dir`.
+/// Name of the cache file in the node's `data_dir`.
 pub const FILE: &str = "addresses.json";
 
 static NAMES: LazyLock<Names> = LazyLock::new(Names::default);
 
-/// The addresses of a host: an IP address, or a name.
+/// Resolves a host name or IP literal to IP addresses.
 ///
 /// # Errors
-/// There is no such name; or nobody answers, and none did before.
+/// Fails if the name does not exist, or if the resolver is unavailable and nothing is cached.
 pub async fn addresses(host: &str) -> io::Result<Vec<IpAddr>> {
     if let Ok(ip) = host.trim_matches(['[', ']']).parse() {
         return Ok(vec![ip]);
@@ -52,10 +53,10 @@ pub async fn addresses(host: &str) -> io::Result<Vec<IpAddr>> {
     NAMES.addresses(host, ask).await
 }
 
-/// Where `address` (`host:port`) leads.
+/// Resolves `address` (`host:port`) to socket addresses.
 ///
 /// # Errors
-/// As [`addresses`], or it is no such address.
+/// Fails like [`addresses`], or if the address is malformed.
 pub async fn sockets(address: &str) -> io::Result<Vec<SocketAddr>> {
     if let Ok(one) = address.parse() {
         return Ok(vec![one]);
@@ -70,7 +71,7 @@ pub async fn sockets(address: &str) -> io::Result<Vec<SocketAddr>> {
     Ok(found.into_iter().map(|ip| SocketAddr::new(ip, port)).collect())
 }
 
-/// Goes on with what is known from before, which lies in `dir`, and keeps what is learned there.
+/// Loads the cache from `dir` and saves future results there.
 pub fn keep(dir: &Path) {
     let file = dir.join(FILE);
     match small_file::read(&file) {
@@ -93,16 +94,16 @@ struct Names(Arc<Mutex<Memory>>);
 #[derive(Default)]
 struct Memory {
     known: BTreeMap<String, Vec<IpAddr>>,
-    /// Questions under way: the C library can take long to give up, and holds a thread meanwhile.
+    /// Lookups in flight. The C library can take long to time out, and blocks a thread meanwhile.
     asked: BTreeMap<String, Pending>,
     file: Option<PathBuf>,
-    /// Whether what is known is being written.
+    /// Whether the cache is being saved.
     writing: bool,
 }
 
 impl Names {
     fn lock(&self) -> MutexGuard<'_, Memory> {
-        // Nothing is left half-changed by what runs under it.
+        // Poisoning is harmless: the code under this lock never leaves the state inconsistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -134,13 +135,13 @@ impl Names {
         }
     }
 
-    /// Asks, where nobody does already. What comes of it is remembered, however late.
+    /// Starts a lookup unless one is in flight. The result is cached, however late it arrives.
     fn ask<F>(&self, host: &str, ask: impl FnOnce(String) -> F) -> Pending
     where
         F: Future<Output = io::Result<Vec<IpAddr>>> + Send + 'static,
     {
         let mut memory = self.lock();
-        // Where its task was dropped with its runtime nobody will answer.
+        // A lookup whose task was dropped with its runtime will never complete.
         if let Some(pending) = memory.asked.get(host).filter(|p| p.has_changed().is_ok()) {
             return pending.clone();
         }
@@ -168,7 +169,7 @@ impl Names {
             all.sort_unstable();
             all
         };
-        // They come in the order of the moment.
+        // The resolver returns addresses in varying order.
         let same = memory.known.get(host).is_some_and(|known| sorted(known) == sorted(found));
         if same || (memory.known.len() >= NAMES_MAX && !memory.known.contains_key(host)) {
             return;
@@ -181,7 +182,7 @@ impl Names {
         }
     }
 
-    /// Writes what is known until nothing of it is new.
+    /// Saves the DNS cache, and again if it changed during the write.
     fn write(&self) {
         loop {
             let (file, known) = {
@@ -206,7 +207,7 @@ fn write(file: &Path, known: &BTreeMap<String, Vec<IpAddr>>) -> io::Result<()> {
     small_file::write(file, &serde_json::to_string_pretty(known)?, 0o644)
 }
 
-/// Whether the resolver has said that there is no such name.
+/// Checks whether the resolver reported that the name does not exist.
 fn is_answer(error: &io::Error) -> bool {
     let said = error.to_string();
     NO_SUCH_NAME.iter().any(|words| said.contains(words))
@@ -241,7 +242,8 @@ mod tests {
         assert!(ask(&names, Err(NO_SUCH_NAME[0])).await.is_err(), "that is an answer");
         assert_eq!(ask(&names, Err(away)).await, Ok(other.clone()));
 
-        // One question at a time, and nobody waits for it who knows an address.
+        // Only one lookup runs at a time, and callers with a cached address do not wait for it to
+        // finish.
         let never = |_: String| std::future::pending();
         assert_eq!(names.addresses("db", never).await.unwrap(), other);
         let again = |_| async { Err(io::Error::other("asked twice")) };

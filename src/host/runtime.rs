@@ -1,7 +1,6 @@
-//! The runtime that all waiting code is generic over.
+//! The runtime trait that all async code is generic over, and a deterministic select.
 //!
-//! Owns its name for the rest of the crate, and the selection of the first of several futures in a
-//! fixed order: `tokio::select!` draws a random one, which a simulation could not repeat.
+//! `tokio::select!` polls its branches in random order, which a simulation could not reproduce.
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -10,10 +9,11 @@ use std::task::Poll;
 pub use crate::boot_runtime::BootRuntime;
 pub use openraft_rt::AsyncRuntime as Runtime;
 
-/// A future on the heap.
+/// A boxed future.
 pub type Boxed<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Waits for the first of `futures`, asked in their order, and drops the others.
+/// Returns the result of the first of `futures` to complete, polling them in order, and drops the
+/// others.
 pub async fn first_of<T>(mut futures: Vec<Boxed<'_, T>>) -> T {
     poll_fn(move |cx| {
         for future in &mut futures {

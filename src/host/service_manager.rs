@@ -1,10 +1,10 @@
-//! What a service manager is told: that the daemon is ready, lives, and ends; and what it keeps for the
-//! next daemon meanwhile.
+//! systemd integration: readiness, watchdog and shutdown notifications, and the file descriptor
+//! store.
 //!
-//! Owns the protocol of `sd_notify(3)`: datagrams to the socket that `NOTIFY_SOCKET` names. Without
-//! that variable nothing is sent. Imports nothing of this crate.
+//! Implements the `sd_notify(3)` protocol: datagrams to the socket in `NOTIFY_SOCKET`. Nothing is
+//! sent if that variable is unset.
 
-// It waits on the real machine.
+// Uses real time and is never simulated.
 #![allow(clippy::disallowed_methods)]
 
 use std::ffi::OsString;
@@ -18,14 +18,14 @@ use std::time::Duration;
 use nix::sys::socket::{ControlMessage, MsgFlags, UnixAddr, sendmsg};
 use tracing::{debug, warn};
 
-/// The service manager that has started this process, if one has.
+/// Connection to the service manager that started this process, if any.
 #[derive(Debug)]
 pub struct ServiceManager {
     socket: Option<(UnixDatagram, SocketAddr)>,
     watchdog: Option<Duration>,
 }
 
-/// The socket's address: a path, or a name in the abstract namespace after `@`.
+/// Parses a socket address: a path, or `@` followed by a name in the abstract namespace.
 fn address(name: &OsString) -> std::io::Result<SocketAddr> {
     match name.as_bytes() {
         [b'@', rest @ ..] => SocketAddr::from_abstract_name(rest),
@@ -33,25 +33,26 @@ fn address(name: &OsString) -> std::io::Result<SocketAddr> {
     }
 }
 
-/// How often the manager expects a sign of life: `WATCHDOG_USEC`, where `WATCHDOG_PID` is this
-/// process or is not set (`sd_watchdog_enabled(3)`).
+/// Returns the watchdog timeout from `WATCHDOG_USEC`, if `WATCHDOG_PID` is unset or names this
+/// process (`sd_watchdog_enabled(3)`).
 fn watchdog(var: impl Fn(&str) -> Option<String>) -> Option<Duration> {
     let ours = var("WATCHDOG_PID").is_none_or(|pid| pid == std::process::id().to_string());
     let micros: u64 = var("WATCHDOG_USEC")?.parse().ok()?;
     (ours && micros > 0).then(|| Duration::from_micros(micros))
 }
 
-/// The first descriptor that a manager passes on (`sd_listen_fds(3)`).
+/// The first descriptor that the service manager passes (`sd_listen_fds(3)`).
 const FIRST: RawFd = 3;
-/// More than this nobody has given it to keep.
+/// Maximum number of passed descriptors. The daemon never stores more.
 const KEPT_MAX: RawFd = 64;
 
-/// Descriptors that the manager has kept since an earlier life of the daemon, by their names.
+/// Named descriptors that the service manager stored for an earlier run of the daemon.
 #[derive(Debug, Default)]
 pub struct Kept(Vec<(String, OwnedFd)>);
 
 impl Kept {
-    /// Takes them over, so that no child inherits them. To be called once, before anything is started.
+    /// Takes ownership of the passed descriptors and sets close-on-exec. Call once, before starting
+    /// any child.
     pub fn from_env() -> Self {
         Self::new(|name| std::env::var(name).ok(), FIRST)
     }
@@ -63,31 +64,31 @@ impl Kept {
         let mut names = names.split(':');
         let take = |fd: RawFd| {
             let name = names.next().unwrap_or_default().to_owned();
-            // SAFETY: a number that is no open descriptor is refused.
+            // SAFETY: `fcntl` fails on a number that is not an open descriptor.
             if unsafe { libc::fcntl(fd, libc::F_SETFD, libc::FD_CLOEXEC) } < 0 {
                 return None;
             }
-            // SAFETY: it is open, and was opened for this process, where nothing else knows it.
+            // SAFETY: the descriptor is open, was passed to this process, and has no other owner.
             Some((name, unsafe { OwnedFd::from_raw_fd(fd) }))
         };
         let count: RawFd = count.unwrap_or(0).clamp(0, KEPT_MAX);
         Self((first..first + count).filter_map(take).collect())
     }
 
-    /// The one of that name.
+    /// Removes and returns the descriptor called `name`.
     pub fn take(&mut self, name: &str) -> Option<OwnedFd> {
         let at = self.0.iter().position(|(of, _)| of == name)?;
         Some(self.0.swap_remove(at).1)
     }
 
-    /// The names of those that are left.
+    /// Returns the names of the remaining descriptors.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.0.iter().map(|(name, _)| name.as_str())
     }
 }
 
 impl ServiceManager {
-    /// The one that the environment names.
+    /// Uses the service manager named in the environment.
     pub fn from_env() -> Self {
         let var = |name: &str| std::env::var(name).ok();
         Self::new(std::env::var_os("NOTIFY_SOCKET"), watchdog(var))
@@ -105,7 +106,8 @@ impl ServiceManager {
         Self { socket, watchdog }
     }
 
-    /// Sends assignments, one a line. It never blocks: what a busy manager does not take is lost.
+    /// Sends newline-separated assignments. Never blocks: the message is lost if the manager is
+    /// busy.
     fn send(&self, text: &str) {
         let Some((socket, address)) = &self.socket else { return };
         if let Err(error) = socket.send_to_addr(text.as_bytes(), address) {
@@ -113,12 +115,12 @@ impl ServiceManager {
         }
     }
 
-    /// This process is the service from now on, and ready.
+    /// Declares this process the main process of the service, and ready.
     pub fn become_main(&self) {
         self.send(&format!("MAINPID={}\nREADY=1", std::process::id()));
     }
 
-    /// Has the manager keep a descriptor for the next daemon, which finds it in [`Kept`]. It needs
+    /// Stores a descriptor with the manager; the next daemon finds it in [`Kept`]. Requires
     /// `FileDescriptorStoreMax` in the unit.
     pub fn keep(&self, name: &str, descriptor: BorrowedFd<'_>) {
         let Some((socket, address)) = &self.socket else { return };
@@ -137,24 +139,24 @@ impl ServiceManager {
         }
     }
 
-    /// Has it close one that nobody needs any more.
+    /// Removes a descriptor from the manager's store.
     pub fn forget(&self, name: &str) {
         self.send(&format!("FDSTOREREMOVE=1\nFDNAME={name}"));
     }
 
-    /// The daemon serves. `status` is a line for people.
+    /// Reports readiness with a human-readable status line.
     pub fn ready(&self, status: &str) {
         self.send(&format!("READY=1\nSTATUS={status}"));
     }
 
-    /// The daemon begins to end.
+    /// Reports that shutdown has started.
     pub fn stopping(&self, status: &str) {
         self.send(&format!("STOPPING=1\nSTATUS={status}"));
     }
 
-    /// Gives signs of life, twice in each interval that the manager allows; never ends. It runs as
-    /// a task of the runtime that everything else runs on, so that none is given once that stands
-    /// still. Waits for ever where no watchdog is asked for.
+    /// Sends keep-alives twice per watchdog interval, and never returns. Runs on the main runtime,
+    /// so that the keep-alives stop if that runtime hangs. Does nothing if no watchdog is
+    /// configured.
     pub async fn live(&self) {
         let Some(interval) = self.watchdog.filter(|_| self.socket.is_some()) else {
             return std::future::pending().await;
@@ -205,11 +207,11 @@ mod tests {
                 _ => None,
             }
         };
-        // Nothing is open that high.
+        // No descriptor this high is open.
         let high = 60_000;
         assert_eq!(Kept::new(vars("1".to_owned()), high).names().count(), 0);
         let file = std::fs::File::open("/dev/null").unwrap();
-        // SAFETY: the number is free, and what is made there is owned by `Kept` alone.
+        // SAFETY: the number is unused, and `Kept` becomes the only owner of the duplicate.
         let copy = unsafe { libc::fcntl(file.as_raw_fd(), libc::F_DUPFD, 900) };
         let mut kept = Kept::new(vars(std::process::id().to_string()), copy);
         assert_eq!(kept.names().collect::<Vec<_>>(), ["one"]);

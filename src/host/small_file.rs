@@ -1,16 +1,16 @@
-//! Small files that a node keeps for its next start: replaced as a whole, or not at all.
+//! Reads and atomically replaces the small state files that a node keeps across restarts.
 //!
-//! They are read and written where it may wait for the disk.
+//! These functions block on the disk.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-/// The text of a file; `None` where there is none.
+/// Reads a text file. Returns `None` if it does not exist.
 ///
 /// # Errors
-/// It cannot be read.
+/// Fails if the file cannot be read.
 pub fn read(path: &Path) -> io::Result<Option<String>> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),
@@ -19,16 +19,16 @@ pub fn read(path: &Path) -> io::Result<Option<String>> {
     }
 }
 
-/// Replaces a file, or makes it. After a crash there is the old content or the new one. It has its mode
-/// from the first moment on.
+/// Atomically creates or replaces a file. After a crash it has either the old or the new content.
+/// It has `mode` from the moment it is created.
 ///
 /// # Errors
-/// It cannot be written. Then the old one is still there.
+/// Fails if the file cannot be written. The old file then remains.
 pub fn write(path: &Path, text: &str, mode: u32) -> io::Result<()> {
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(".new");
     let new = path.with_file_name(name);
-    // One that a crash has left may have another mode.
+    // A temporary file left by a crash may have a different mode.
     match fs::remove_file(&new) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}

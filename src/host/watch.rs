@@ -1,8 +1,8 @@
-//! A value that changes, and those who follow it: on any runtime, and in a fixed order.
+//! A deterministic watch channel that works on any runtime.
 //!
-//! Owns a watch channel with the interface of tokio's. tokio's wakes its receivers in a random
-//! order, which a simulation could not repeat; this one wakes them in the order in which they began
-//! to wait. Imports nothing of this crate.
+//! It has the interface of tokio's watch channel. Tokio wakes receivers in random order, which a
+//! simulation could not reproduce. This channel wakes them in the order in which they started
+//! waiting.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -10,7 +10,7 @@ use std::ops::Deref;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 
-/// The side that publishes is gone: no further value will come.
+/// All senders were dropped, so no further value will arrive.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the publisher is gone")]
 pub struct Closed;
@@ -18,11 +18,11 @@ pub struct Closed;
 #[derive(Debug)]
 struct Inner<T> {
     value: T,
-    /// Grows with every change.
+    /// Incremented on every change.
     version: u64,
     senders: usize,
     next_waiter: u64,
-    /// Who waits, oldest first.
+    /// Wakers of the waiting receivers, oldest first.
     waiting: BTreeMap<u64, Waker>,
 }
 
@@ -32,8 +32,8 @@ fn lock<T>(shared: &Shared<T>) -> MutexGuard<'_, Inner<T>> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The value, as long as this is held; nobody can change it meanwhile. Not to be held across an
-/// await, nor while another of the same channel is asked for.
+/// A borrow of the value, which locks the channel. Do not hold it across an await or while
+/// borrowing from the same channel again.
 pub struct Ref<'a, T>(MutexGuard<'a, Inner<T>>);
 
 impl<T> Deref for Ref<'_, T> {
@@ -44,11 +44,11 @@ impl<T> Deref for Ref<'_, T> {
     }
 }
 
-/// Publishes a value.
+/// The sending half of the channel.
 #[derive(Debug)]
 pub struct Sender<T>(Shared<T>);
 
-/// Follows a value. A clone has seen what the original has seen.
+/// The receiving half of the channel. A clone inherits the original's last seen version.
 #[derive(Debug)]
 pub struct Receiver<T> {
     shared: Shared<T>,
@@ -86,7 +86,7 @@ impl<T: Default> Default for Sender<T> {
     }
 }
 
-/// A channel that holds `value` first.
+/// Creates a channel with an initial value.
 pub fn channel<T>(value: T) -> (Sender<T>, Receiver<T>) {
     let sender = Sender::new(value);
     let receiver = sender.subscribe();
@@ -94,25 +94,25 @@ pub fn channel<T>(value: T) -> (Sender<T>, Receiver<T>) {
 }
 
 impl<T> Sender<T> {
-    /// A channel that holds `value` first, and that nobody follows yet.
+    /// Creates a channel with an initial value and no receivers.
     pub fn new(value: T) -> Self {
         let waiting = BTreeMap::new();
         let inner = Inner { value, version: 0, senders: 1, next_waiter: 0, waiting };
         Self(Arc::new(Mutex::new(inner)))
     }
 
-    /// Follows the value; that of now is taken for seen.
+    /// Creates a receiver, with the current value marked as seen.
     pub fn subscribe(&self) -> Receiver<T> {
         let seen = lock(&self.0).version;
         Receiver { shared: self.0.clone(), seen }
     }
 
-    /// The value of now.
+    /// Borrows the current value.
     pub fn borrow(&self) -> Ref<'_, T> {
         Ref(lock(&self.0))
     }
 
-    /// A copy of the value of now.
+    /// Returns a clone of the current value.
     pub fn get(&self) -> T
     where
         T: Clone,
@@ -120,7 +120,7 @@ impl<T> Sender<T> {
         self.borrow().clone()
     }
 
-    /// Publishes `value`, whether or not anybody follows, and returns the one before.
+    /// Publishes `value`, even if there are no receivers, and returns the previous value.
     pub fn send_replace(&self, value: T) -> T {
         let mut before = None;
         self.send_if_modified(|current| {
@@ -131,7 +131,7 @@ impl<T> Sender<T> {
         before.unwrap_or_else(|| unreachable!("the value was replaced"))
     }
 
-    /// Changes the value in place. Those who follow hear of it where `change` says that it did.
+    /// Modifies the value in place, and notifies receivers if `change` returns true.
     pub fn send_if_modified(&self, change: impl FnOnce(&mut T) -> bool) -> bool {
         let mut inner = lock(&self.0);
         if !change(&mut inner.value) {
@@ -146,12 +146,12 @@ impl<T> Sender<T> {
 }
 
 impl<T> Receiver<T> {
-    /// The newest value, seen or not.
+    /// Borrows the latest value without marking it as seen.
     pub fn borrow(&self) -> Ref<'_, T> {
         Ref(lock(&self.shared))
     }
 
-    /// A copy of the newest value, seen or not.
+    /// Returns a clone of the latest value without marking it as seen.
     pub fn get(&self) -> T
     where
         T: Clone,
@@ -159,21 +159,21 @@ impl<T> Receiver<T> {
         self.borrow().clone()
     }
 
-    /// The newest value, which is taken for seen.
+    /// Borrows the latest value and marks it as seen.
     pub fn borrow_and_update(&mut self) -> Ref<'_, T> {
         let inner = lock(&self.shared);
         self.seen = inner.version;
         Ref(inner)
     }
 
-    /// Whether there is a value that was not seen yet.
+    /// Checks whether there is an unseen value.
     pub fn has_changed(&self) -> bool {
         lock(&self.shared).version != self.seen
     }
 
-    /// Waits for a value that was not seen yet. Safe to cancel.
+    /// Waits for an unseen value. Cancel-safe.
     pub async fn changed(&mut self) -> Result<(), Closed> {
-        // The place in the queue is kept over several polls, and left when the future is dropped.
+        // The queue position is kept across polls and released when the future is dropped.
         let mut place = Place { shared: &self.shared, key: None };
         let seen = &mut self.seen;
         poll_fn(|cx| {
@@ -195,16 +195,15 @@ impl<T> Receiver<T> {
         .await
     }
 
-    /// Waits for another value; for ever once the publisher is gone. For who has other things to
-    /// wait for, and would be woken without end.
-    /// Safe to cancel.
+    /// Waits for an unseen value, and stays pending forever once all senders are dropped. This
+    /// keeps a `select!` loop from spinning on a closed channel. Cancel-safe.
     pub async fn another(&mut self) {
         if self.changed().await.is_err() {
             std::future::pending().await
         }
     }
 
-    /// Waits until `wanted` holds of the value. Safe to cancel. It has no deadline of its own.
+    /// Waits, without a timeout, until the value satisfies `wanted`. Cancel-safe.
     pub async fn wait_for(&mut self, mut wanted: impl FnMut(&T) -> bool) -> Result<T, Closed>
     where
         T: Clone,
@@ -260,7 +259,7 @@ mod tests {
             let waker = Arc::new(Named(i, woken.clone())).into();
             assert!(waits[i as usize].as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
         }
-        // One that gives up is not woken.
+        // A dropped waiter is not woken.
         drop(waits.remove(4));
         sender.send_replace(1);
         assert_eq!(*woken.lock().unwrap(), [3, 0, 2, 1]);

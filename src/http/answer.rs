@@ -1,4 +1,4 @@
-//! From a request to an answer.
+//! Routes HTTP requests to the health check, JSON and metrics handlers.
 
 use quorate_domain::own::Own;
 use quorate_types::{ClusterName, MemberName};
@@ -12,16 +12,16 @@ use crate::sight::Sight;
 
 const JSON: &str = "application/json";
 const TEXT: &str = "text/plain; charset=utf-8";
-/// Prometheus refuses what does not say that it is for it.
+/// Content type of the Prometheus text format. Prometheus rejects a scrape without it.
 const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// After so long without a look at what it knows the daemon counts as hung, in milliseconds.
+/// `/liveness` fails when the node's view has not been refreshed for this long, in milliseconds.
 const HUNG_MS: u128 = 10_000;
 
-/// Documents that say more than how a member is.
+/// Paths of the JSON endpoints that are not health checks.
 const DOCUMENTS: &[&str] = &["/patroni", "/cluster", "/history", "/config"];
 
-/// What each change of Patroni's API is here.
+/// The write endpoints of Patroni's API, each with the equivalent `hactl` command.
 const CHANGES: &[(&str, &str)] = &[
     ("/switchover", "hactl switchover --to MEMBER"),
     ("/failover", "hactl failover --to MEMBER"),
@@ -31,31 +31,30 @@ const CHANGES: &[(&str, &str)] = &[
     ("/config", "hactl config set"),
 ];
 
-/// One port of a node, and what is asked for there.
+/// Configuration of one HTTP port of a node.
 #[derive(Debug, Clone, Default)]
 pub struct Port {
-    /// The member that paths are about.
+    /// The member that this port's endpoints describe.
     pub member: Option<(ClusterName, MemberName)>,
-    /// Where there are several: each with its own port, or that it has none.
+    /// On a node with several members, a description of each member's own port, or that it has
+    /// none.
     pub elsewhere: Vec<String>,
-    /// Whether metrics of the node are there, and of all of its members.
+    /// Whether the port serves the metrics of the node and of all its members.
     pub of_node: bool,
-    /// Its number.
+    /// TCP port number.
     pub number: u16,
-    /// Names of the node, beside its addresses.
+    /// Host names accepted in the `Host` header, in addition to IP addresses.
     pub names: Vec<String>,
-    /// Whether everybody may read the cluster though the control API is closed.
+    /// Whether the cluster endpoints are readable without a token even when the control API is
+    /// closed.
     pub open: bool,
 }
 
-/// An answer.
+/// A complete HTTP response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
-    /// The status code.
     pub status: u16,
-    /// What the body is.
     pub kind: &'static str,
-    /// The body.
     pub body: String,
 }
 
@@ -71,7 +70,7 @@ impl Answer {
     }
 }
 
-/// Answers a request.
+/// Builds the response to a request.
 pub fn answer(asked: &Asked, port: &Port, sight: &Sight, tally: &Tally) -> Answer {
     let path = asked.bare_path();
     if !matches!(asked.method, "GET" | "HEAD" | "OPTIONS") {
@@ -118,7 +117,7 @@ pub fn answer(asked: &Asked, port: &Port, sight: &Sight, tally: &Tally) -> Answe
     }
 }
 
-/// The member that the paths of a port are about.
+/// Returns the local member that the port describes, or an error response.
 fn whose<'a>(port: &Port, sight: &'a Sight) -> Result<&'a Own, Answer> {
     let Some((cluster, name)) = &port.member else {
         return Err(match port.elsewhere.is_empty() {
@@ -145,7 +144,7 @@ fn told(
         return Answer::text(status, why);
     }
     if path == "/patroni" {
-        // Also when the API is closed: `/metrics` has these facts too.
+        // Served even when the API is closed, because `/metrics` exposes the same data.
         return Answer::json(200, &document::member(sight, own));
     }
     if !reads {
@@ -227,7 +226,7 @@ mod tests {
         let several = Port { elsewhere: vec!["main/a at 10.0.0.1:8009".to_owned()], ..witness };
         let said = ask("GET", "/", &several, &sight);
         assert!(said.status == 409 && said.body.contains("10.0.0.1:8009"), "{said:?}");
-        // Its record is not read yet.
+        // The member's record has not been read yet.
         assert_eq!(ask("GET", "/health", &port("z"), &sight).status, 503);
     }
 

@@ -1,7 +1,7 @@
-//! The JSON of a member, of its cluster, and of what that was asked to be.
+//! Patroni-compatible JSON for `/patroni`, `/cluster`, `/history` and `/config`.
 //!
-//! Names and shapes are Patroni's: a field that is left out there where it says nothing is left out here,
-//! since tools look whether it is there.
+//! Field names and structure follow Patroni. Fields that Patroni omits when they do not apply are
+//! omitted here too, because tools test for their presence.
 
 use quorate_domain::event::EventKind;
 use quorate_domain::observation::{Condition, StandbyView};
@@ -16,11 +16,12 @@ use crate::health::READY_LAG_BYTES;
 use crate::sight::{Cluster, Confirms, Other, Sight};
 use crate::words::{self, PATRONI, Role, State, streams};
 
-/// What PostgreSQL writes down where nobody told it where to end its recovery, which is always.
+/// The reason that PostgreSQL writes to a timeline history file when there is no recovery target,
+/// which is always the case here.
 const REASON: &str = "no recovery target specified";
 
-/// A member for a caller that may be a foreign web page. Every field is there, because tools take a missing one for
-/// "all is well", but addresses and the values of settings are masked.
+/// Builds the member JSON for a caller that may be a cross-origin web page. Addresses and setting
+/// values are masked, but no field is removed, because tools treat a missing field as healthy.
 pub(crate) fn masked_member(sight: &Sight, own: &Own) -> Value {
     let mut out = member(sight, own);
     let streams = out.get_mut("replication").and_then(Value::as_array_mut);
@@ -34,7 +35,7 @@ pub(crate) fn masked_member(sight: &Sight, own: &Own) -> Value {
     out
 }
 
-/// A member.
+/// Builds the JSON for `/patroni` and the health checks.
 pub(crate) fn member(sight: &Sight, own: &Own) -> Value {
     let mut out = Map::new();
     let mut put = |name: &str, value: Value| _ = out.insert(name.to_owned(), value);
@@ -108,7 +109,7 @@ pub(crate) fn member(sight: &Sight, own: &Own) -> Value {
     Value::Object(out)
 }
 
-/// What its PostgreSQL says of itself.
+/// Adds the fields reported by the member's PostgreSQL server.
 fn server(own: &Own, put: &mut impl FnMut(&str, Value)) {
     let server = &own.server;
     if server.started_us > 0 {
@@ -152,13 +153,15 @@ fn server(own: &Own, put: &mut impl FnMut(&str, Value)) {
     }
 }
 
-/// When a controller last answered the node's agent, in seconds since 1970.
+/// Returns the time of the agent's last response from a controller, in seconds since the Unix
+/// epoch.
 pub(crate) fn last_seen(sight: &Sight) -> Option<u64> {
     let ago = u64::try_from(sight.now.since(sight.heard?).as_millis()).unwrap_or(u64::MAX);
     Some(sight.wall.0.saturating_sub(ago) / 1000)
 }
 
-/// A cluster with its members. Their HTTP servers are taken to have the same port as this one, `port`.
+/// Builds the JSON for `/cluster`. Assumes that all members serve HTTP on the same `port` as this
+/// one.
 pub(crate) fn cluster(sight: &Sight, own: &Own, port: u16) -> Value {
     let Some(known) = sight.clusters.get(&own.cluster) else {
         return json!({ "scope": own.cluster.as_str(), "members": [] });
@@ -210,7 +213,7 @@ fn one_of(known: &Cluster, own: &Own, name: &MemberName, port: u16) -> Value {
         _ if *name == own.name && !streams(own) => State::of(own).word(),
         other if !other.reports() => "unknown",
         _ if leads => "running",
-        // Its position is told while it streams.
+        // A standby's LSN is known only while it streams.
         Other { position: Some(_), .. } => "streaming",
         _ => "running",
     };
@@ -254,7 +257,8 @@ fn one_of(known: &Cluster, own: &Own, name: &MemberName, port: u16) -> Value {
     out
 }
 
-/// Where each timeline ended, and who began the next one when. Nodes without a controller know no times.
+/// Builds the JSON for `/history`: the end LSN of each timeline, and which member started the next
+/// one and when. Nodes without a controller have only the LSNs.
 pub(crate) fn history(sight: &Sight, own: &Own) -> Value {
     let Some(Cluster { state, .. }) = sight.clusters.get(&own.cluster) else { return json!([]) };
     let agreed = sight.agreed.as_ref().and_then(|agreed| agreed.cluster(&own.cluster));

@@ -1,4 +1,4 @@
-//! Nodes in their usual states.
+//! Test fixtures: node snapshots for common member states.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,30 +14,30 @@ use quorate_types::{Epoch, Lsn, Tags, WallMillis};
 use crate::metrics::TABLE;
 use crate::sight::{Cluster, Led, Other, Peer, Raft, Sight};
 
-/// What the member of the node is.
+/// State of the node's member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Case {
-    /// Its epoch is active.
+    /// The primary of an active epoch.
     Primary,
-    /// It was promoted, and does not take writes yet.
+    /// Promoted, but not accepting writes yet.
     Promoted,
-    /// A standby that no commit waits for.
+    /// An asynchronous standby.
     Async,
-    /// One that commits wait for by priority.
+    /// A priority-based synchronous standby.
     Priority,
-    /// One of a quorum.
+    /// A quorum-based synchronous standby.
     Quorum,
-    /// The same, to which no reads are spread.
+    /// A quorum standby that is excluded from read load balancing.
     NoLoadBalance,
-    /// Its PostgreSQL has crashed.
+    /// PostgreSQL has crashed.
     Down,
 }
 
-/// How far the primary has written.
+/// The primary's flush LSN.
 const END: u64 = 10 << 20;
 
-/// The node of member `a` where that leads, else the one of `b`: `a` is primary in epoch 2, and `b` has
-/// received all that it has written, and replayed half of it.
+/// Builds the snapshot of `a`'s node for the primary cases, and of `b`'s node otherwise. `a` is
+/// primary in epoch 2. `b` has received all its WAL and replayed half of it.
 pub(crate) fn case(case: Case) -> Sight {
     let bench = Bench::active("a b c", 1);
     let leads = matches!(case, Case::Primary | Case::Promoted);
@@ -133,7 +133,7 @@ pub(crate) fn case(case: Case) -> Sight {
     }
 }
 
-/// Tried once, and two seconds behind.
+/// Backup coverage with one test restore, two seconds behind the primary.
 fn backups() -> Coverage {
     let at = |ago_s: u64| Some(WallMillis(1_700_000_060_000 - ago_s * 1000));
     Coverage {
@@ -146,7 +146,7 @@ fn backups() -> Coverage {
     }
 }
 
-/// What a proxy tells: one value of each kind.
+/// One sample for each proxy metric.
 fn by_proxies() -> Vec<(&'static str, Vec<String>, u64)> {
     let told = TABLE.iter().filter(|metric| metric.name.starts_with("quorate_proxy_"));
     let labels = |labels: &str| labels.split_whitespace().map(str::to_owned).collect();

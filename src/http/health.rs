@@ -1,7 +1,8 @@
-//! The paths whose status code is the answer.
+//! Health check endpoints for load balancers, where the status code is the result.
 //!
-//! Load balancers send clients where they find a 200, so each path says what it says in Patroni. Where this
-//! differs, it is on the safe side: the primary is one only while its epoch is active and its own lease runs.
+//! Load balancers route clients to nodes that return 200, so each path has the same meaning as in
+//! Patroni. Differences are on the safe side: a member counts as primary only while its epoch is
+//! active and its lease is valid.
 
 use quorate_domain::own::Own;
 use serde_json::Value;
@@ -10,10 +11,10 @@ use crate::request::Asked;
 use crate::sight::{Confirms, Sight};
 use crate::words::{self, Role, State, streams};
 
-/// How far a standby may be behind to be ready, where nothing else is said, in bytes.
+/// Default maximum lag of a standby that passes `/readiness`, in bytes.
 pub(crate) const READY_LAG_BYTES: u64 = 1 << 20;
 
-/// What is asked of a member.
+/// A health check on a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Check {
     Primary,
@@ -29,7 +30,7 @@ pub(crate) enum Check {
     Readiness,
 }
 
-/// A path, its other names, and when it says 200.
+/// Each health check's paths, and the condition under which it returns 200.
 pub(crate) const PATHS: &[(&[&str], Check, &str)] = &[
     (
         &["/primary", "/", "/leader", "/read-write", "/master"],
@@ -61,10 +62,10 @@ impl Check {
         PATHS.iter().find(|(names, ..)| names.contains(&path)).map(|(_, check, _)| *check)
     }
 
-    /// Whether the answer is 200.
+    /// Checks whether the endpoint returns 200.
     ///
     /// # Errors
-    /// A parameter cannot be read: what is wrong, with the right form.
+    /// Fails on an invalid query parameter, with a message that shows the correct form.
     pub(crate) fn passes(self, asked: &Asked, sight: &Sight, own: &Own) -> Result<bool, String> {
         let lag_max = asked.parameter("lag").map(|text| bytes(&text)).transpose()?;
         let (role, state) = (Role::of(own, sight.now), State::of(own));
@@ -106,7 +107,7 @@ impl Check {
     }
 }
 
-/// Whether a standby follows closely.
+/// Checks whether a standby is receiving WAL and is within the lag limit.
 fn ready(asked: &Asked, sight: &Sight, own: &Own, lag_max: Option<u64>) -> Result<bool, String> {
     let (received, replayed) = sight.lag(own).unwrap_or_default();
     let lag = match asked.parameter("mode").as_deref() {
@@ -119,7 +120,7 @@ fn ready(asked: &Asked, sight: &Sight, own: &Own, lag_max: Option<u64>) -> Resul
     Ok(receives && lag <= lag_max.or(spec).unwrap_or(READY_LAG_BYTES))
 }
 
-/// Whether the member has every tag that was asked for, with that value.
+/// Checks whether the member matches every `tag_*` query parameter.
 fn has_tags(asked: &Asked, own: &Own) -> bool {
     let tags = words::tags(&own.tags, own.priority);
     let has = |name: &str, wanted: &str| {
@@ -134,8 +135,8 @@ fn has_tags(asked: &Asked, own: &Own) -> bool {
         .all(|(name, wanted)| name.strip_prefix("tag_").is_none_or(|name| has(name, &wanted)))
 }
 
-/// Reads a number of bytes. Patroni takes what it cannot read for no limit: then a typo would send clients
-/// to standbys that are far behind.
+/// Parses a byte size. Patroni treats an invalid value as no limit. Here it is an error, because a
+/// typo would route clients to standbys that are far behind.
 fn bytes(text: &str) -> Result<u64, String> {
     let text = text.trim();
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
@@ -160,9 +161,9 @@ mod tests {
     use super::*;
     use crate::fixture::{Case, case};
 
-    /// The states of a member, as a table of Patroni's interface names them: the primary, a server that is
-    /// about to be one, standbys that confirm nothing, by priority and in a quorum, one that serves no
-    /// reads, and a server that does not run.
+    /// Member states, with the letters of a table of Patroni's API: primary, newly promoted,
+    /// asynchronous, priority and quorum standbys, a `noloadbalance` standby, and a server that is
+    /// down.
     const STATES: [(&str, Case); 7] = [
         ("A", Case::Primary),
         ("F", Case::Promoted),
@@ -234,7 +235,7 @@ mod tests {
 
     #[test]
     fn parameters_narrow_who_passes() {
-        // The fixture's standbys lack 5 MB of 10 MB.
+        // The fixture's standbys have replayed 5 MB of 10 MB.
         assert_eq!(passing("/replica", "lag=5MB"), "BCD");
         assert_eq!(passing("/replica", "lag=5242879"), "");
         assert_eq!(passing("/read-only", "lag=1kB"), "A");
@@ -294,7 +295,7 @@ mod tests {
         assert_eq!(sight.lag(&sight.members[0]), Some((0, 5 << 20)));
         sight.clusters.clear();
         assert_eq!(sight.lag(&sight.members[0]), None);
-        // What it has heard from its primary itself counts as well.
+        // The end LSN that the standby received directly from its primary counts too.
         let mut own = sight.members[0].clone();
         if let Condition::Standby(view) = &mut own.report.condition {
             view.primary_end = Some((Epoch(2), Lsn(view.flushed.0 + 7)));

@@ -1,7 +1,7 @@
-//! Metrics: their values at the moment of a request, and the text that Prometheus reads.
+//! Collects metric values for a request and renders them in the Prometheus text format.
 //!
-//! A node tells of its own members and of its own controller. What concerns a whole cluster is told by the
-//! leader alone, so that it is there once.
+//! Each node exports metrics for its own members and controller. Only the leader exports
+//! cluster-wide metrics, so that they appear once.
 
 mod table;
 mod tally;
@@ -24,12 +24,13 @@ use crate::words::{self, Role, State, streams};
 pub use table::{Kind, Metric, TABLE, page};
 pub use tally::Tally;
 
-/// Values by the name of their metric, each with its labels.
+/// Samples by metric name, each as (labels, value).
 #[derive(Default)]
 struct Samples(BTreeMap<&'static str, Vec<(String, String)>>);
 
 impl Samples {
-    /// Adds a value, with the values of the labels in the order of the table.
+    /// Adds a sample. `labels` holds the label values in the order that the metric's definition
+    /// lists them.
     fn put(&mut self, name: &str, labels: &[&str], value: impl Display) {
         let Some(metric) = table::metric(name) else {
             debug_assert!(false, "{name} is not in the table");
@@ -45,12 +46,12 @@ impl Samples {
     }
 }
 
-/// A value of a label (Prometheus, "Text-based format").
+/// Escapes a label value (Prometheus docs, "Text-based format").
 fn escaped(text: &str) -> String {
     text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 
-/// All metrics of a port.
+/// Renders all metrics of a port.
 pub(crate) fn text(port: &Port, sight: &Sight, tally: &Tally) -> String {
     let mut samples = Samples::default();
     let is_asked = |own: &&Own| {
@@ -79,7 +80,7 @@ pub(crate) fn text(port: &Port, sight: &Sight, tally: &Tally) -> String {
     for metric in TABLE {
         let Some(values) = samples.0.get(metric.name) else { continue };
         let (name, kind) = (metric.name, metric.kind.word());
-        // Writing to a text cannot fail.
+        // Writing to a String cannot fail.
         let _ = writeln!(out, "# HELP {name} {}\n# TYPE {name} {kind}", metric.help);
         for (labels, value) in values {
             let _ = match labels.is_empty() {
@@ -91,7 +92,8 @@ pub(crate) fn text(port: &Port, sight: &Sight, tally: &Tally) -> String {
     out
 }
 
-/// All of them always: a rule that joins two is silent for good where one is missing.
+/// Adds the `patroni_*` metrics. All are always exported, because an alert rule that joins two
+/// metrics never fires if one is missing.
 fn as_patroni(samples: &mut Samples, sight: &Sight, own: &Own) {
     let labels = [own.cluster.as_str(), own.name.as_str()];
     let mut put = |name: &str, value: f64| samples.put(&format!("patroni_{name}"), &labels, value);
@@ -276,7 +278,7 @@ fn backups(samples: &mut Samples, cluster: &str, known: &Coverage, now: WallMill
     }
 }
 
-/// The last change of primary that came to its end.
+/// Timing of the last completed failover or switchover.
 struct Takeover {
     phases: [(&'static str, Duration); 3],
     at: WallMillis,
@@ -292,7 +294,7 @@ impl Takeover {
         let epoch = active.epoch;
         let granted = at(epoch, |kind| matches!(kind, EventKind::Granted { .. }))?;
         let promoted = at(epoch, |kind| matches!(kind, EventKind::Promoted { .. }))?;
-        // The first epoch follows none that ended.
+        // The first epoch has no closed predecessor.
         let closed = events().find_map(|event| match &event.kind {
             EventKind::EpochClosed { closed, .. } if *closed < epoch => Some(event.at),
             _ => None,
@@ -318,7 +320,7 @@ mod tests {
     use super::*;
     use crate::fixture::{Case, case};
 
-    /// The lines of a node on which everything that can be told is so.
+    /// Renders the metrics of nodes on which every metric has a value.
     fn lines() -> Vec<String> {
         let port = Port { of_node: true, ..Port::default() };
         let mut out = Vec::new();

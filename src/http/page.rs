@@ -1,14 +1,8 @@
-//! The page that shows all clusters in a browser, live.
+//! The web UI, which shows all clusters live in a browser.
 //!
-//! Owns its files, who may read it, and who may act by it. What it shows and does comes from the node by
-//! [`Desk`]. A browser keeps no cookie of this: a key is shown with each request, so that no other site can
-//! act by a browser that has one.
-//!
-//! ```text
-//!   door    who may read, and who may act
-//!   act     what a person wants to be done, as the page says it
-//!   stream  the state as it changes
-//! ```
+//! This module serves the static files and authorizes reads and actions. The node supplies the data
+//! and performs the actions through [`Desk`]. The UI uses no cookies: the API token is sent with
+//! each request, which prevents cross-site request forgery.
 
 mod act;
 mod door;
@@ -33,14 +27,14 @@ pub use act::{Act, Deed};
 use door::Door;
 
 const TEXT: &str = "text/plain; charset=utf-8";
-/// Where the page is.
+/// Base path of the web UI.
 const HOME: &str = "/page";
-/// Longest request to act, in bytes.
+/// Maximum size of an action request's body, in bytes.
 const ACT_BYTES_MAX: usize = 4096;
-/// Most pages that are shown at a time.
+/// Maximum number of concurrent event streams.
 const PAGES_MAX: usize = 128;
 
-/// The files of the page: path, kind, content.
+/// Static files, as (path, content type, content).
 const FILES: &[(&str, &str, &str)] = &[
     (HOME, "text/html; charset=utf-8", include_str!("page/page.html")),
     ("/page/page.css", "text/css; charset=utf-8", include_str!("page/page.css")),
@@ -50,39 +44,39 @@ const FILES: &[(&str, &str, &str)] = &[
     ("/page/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
 ];
 
-/// What the page needs of its node.
+/// The node's services that the web UI depends on.
 pub trait Desk: Send + Sync + 'static {
-    /// Follows the state of all clusters, as JSON. Empty before the first is known. Nothing is asked for
-    /// while nobody follows.
+    /// Subscribes to the state of all clusters, as JSON. The value is empty until the first state
+    /// is known. The state is only fetched while there are subscribers.
     fn follow(&self) -> watch::Receiver<Arc<str>>;
-    /// Where the page is as well: the hosts of the other nodes.
+    /// Returns the hosts of the other nodes, which also serve the web UI.
     fn hosts(&self) -> Vec<String>;
-    /// Whether only holders of keys may read.
+    /// Checks whether reading requires an API token.
     fn is_closed(&self) -> bool;
-    /// Whose a key is, and what it opens; or why it opens nothing.
+    /// Returns the name and role of an API token's holder.
     ///
     /// # Errors
-    /// It opens nothing.
+    /// Returns the reason if the token is not valid.
     fn holder(&self, key: &str) -> Result<(String, Role), String>;
-    /// Whether this is an address of this machine: what comes from there was on no network.
+    /// Checks whether the address belongs to this machine, so that traffic from it has not crossed
+    /// a network.
     fn is_here(&self, address: IpAddr) -> bool;
-    /// The name of the node, and the version of its program.
+    /// Returns the node's name and software version.
     fn who(&self) -> (String, &'static str);
-    /// Does what the holder of a key wants, or only checks it.
+    /// Performs an action on behalf of the token's holder, or only validates it in a dry run.
     fn act(&self, act: Act, key: String, caller: Caller) -> Acting;
 }
 
-/// What becomes of an act.
+/// The future result of an action.
 pub type Acting = Pin<Box<dyn Future<Output = Result<Value, Refusal>> + Send>>;
 
-/// Why something is not done, or not told.
+/// An error response of the web UI.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
-    /// The status code.
+    /// HTTP status code.
     pub status: u16,
-    /// Why.
     pub why: String,
-    /// What to do about it; may be empty.
+    /// Suggested fix. May be empty.
     pub todo: String,
 }
 
@@ -92,7 +86,7 @@ impl Refusal {
     }
 }
 
-/// The page of one port.
+/// The web UI of one HTTP port.
 pub struct Page {
     desk: Arc<dyn Desk>,
     port: Port,
@@ -100,18 +94,17 @@ pub struct Page {
 }
 
 impl Page {
-    /// The page that `port` shows.
     pub fn new(desk: Arc<dyn Desk>, port: Port) -> Self {
         Self { desk, port, places: Arc::new(Semaphore::new(PAGES_MAX)) }
     }
 
-    /// Whether a path is one of the page.
+    /// Checks whether a path belongs to the web UI.
     pub(crate) fn has(&self, path: &str) -> bool {
         path.strip_prefix(HOME).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     }
 
-    /// The page instead of the body of an answer, where a browser asks for the node as such. The status code
-    /// stays: somebody may go by it.
+    /// Replaces the response body with the web UI when a browser requests `/`. The status code is
+    /// kept, because a health check may depend on it.
     pub(crate) fn instead(&self, asked: &Asked, answer: &Answer) -> Option<Response<Body>> {
         let wanted = asked.method == "GET" && asked.path == "/" && is_read_by_a_person(asked);
         let (_, kind, content) = FILES.first().filter(|_| wanted)?;
@@ -121,7 +114,7 @@ impl Page {
         })
     }
 
-    /// Answers a request of the page.
+    /// Handles a web UI request.
     pub(crate) async fn answer(
         &self,
         request: Request<Incoming>,
@@ -166,7 +159,7 @@ impl Page {
                 let text = [refusal.why, refusal.todo].join("\n");
                 return full(refusal.status, TEXT, Bytes::from(text));
             }
-            // Whoever has to sign in has to know whether he can do so here.
+            // The sign-in form needs to know whether a token may be sent over this connection.
             let private = door::is_private(&*self.desk, caller);
             let told = json!({ "error": refusal.why, "todo": refusal.todo, "private": private });
             reply(refusal.status, &told)
@@ -203,7 +196,7 @@ impl Page {
         let mut answer = Response::new(body);
         put(&mut answer, "content-type", "text/event-stream");
         put(&mut answer, "cache-control", "no-store");
-        // The next stream begins with a connection of its own, and its whole time.
+        // Close the connection, so that the next stream gets a new one with a full lifetime.
         put(&mut answer, "connection", "close");
         Ok(answer)
     }
@@ -222,7 +215,7 @@ impl Page {
         Ok(reply(200, &self.desk.act(act, key, caller).await?))
     }
 
-    /// A file, with what a browser is to permit it.
+    /// Serves a static file with security headers.
     fn file(&self, status: u16, kind: &str, content: &'static str) -> Response<Body> {
         let mut answer = full(status, kind, Bytes::from_static(content.as_bytes()));
         put(&mut answer, "content-security-policy", &self.policy());
@@ -232,7 +225,8 @@ impl Page {
         answer
     }
 
-    /// Nothing from elsewhere, but the state from other nodes.
+    /// Builds the Content-Security-Policy. The only external requests it allows are for the state
+    /// from other nodes.
     fn policy(&self) -> String {
         let number = self.port.number;
         let hosts = self.desk.hosts();
@@ -246,7 +240,8 @@ impl Page {
     }
 }
 
-/// Whether a browser shows the answer as such. What the page itself asks for it shows in its own way.
+/// Checks whether a browser will display the response directly. The UI's own requests get JSON and
+/// render it themselves.
 fn is_read_by_a_person(asked: &Asked) -> bool {
     asked.accept.is_some_and(|kinds| kinds.contains("text/html"))
 }
@@ -261,7 +256,7 @@ fn reply(status: u16, value: &Value) -> Response<Body> {
     answer
 }
 
-/// Sets a header. What cannot be one is left out.
+/// Sets a header, skipping a value that is not valid in a header.
 fn put(answer: &mut Response<Body>, name: &'static str, value: &str) {
     if let Ok(value) = HeaderValue::from_str(value) {
         answer.headers_mut().insert(HeaderName::from_static(name), value);

@@ -1,4 +1,4 @@
-//! A request as far as anything depends on it: its path, its parameters, and from where a browser sends it.
+//! The parts of an HTTP request that handlers use: path, query parameters, host and origin.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -6,36 +6,34 @@ use hyper::HeaderMap;
 use hyper::header::{ACCEPT, AUTHORIZATION, HOST, HeaderName, ORIGIN};
 use hyper::http::request::Parts;
 
-/// Who is at the other end of a connection.
+/// The client of an HTTP connection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Caller {
-    /// His address, where it is known.
+    /// The client's address, if known.
     pub address: Option<SocketAddr>,
     /// Whether the connection is encrypted.
     pub encrypted: bool,
 }
 
-/// What was asked for.
+/// A borrowed view of the request line and the relevant headers.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Asked<'a> {
-    /// The method.
     pub method: &'a str,
-    /// The path, without parameters.
+    /// The path, without the query string.
     pub path: &'a str,
-    /// The parameters, as they came.
+    /// The raw query string.
     pub query: &'a str,
-    /// For whom the caller takes this node. Checks of load balancers often do not say.
+    /// The `Host` header. Load balancer health checks often omit it.
     pub host: Option<&'a str>,
-    /// The page that a browser asks for.
+    /// The `Origin` header.
     pub origin: Option<&'a str>,
-    /// What kinds of answer the caller takes.
+    /// The `Accept` header.
     pub accept: Option<&'a str>,
-    /// By what he shows who he is.
+    /// The `Authorization` header.
     pub key: Option<&'a str>,
 }
 
 impl<'a> Asked<'a> {
-    /// What the head of a request asks for.
     pub(crate) fn of(head: &'a Parts) -> Self {
         let header = |name| text(&head.headers, name);
         Self {
@@ -55,7 +53,7 @@ fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
 }
 
 impl Asked<'_> {
-    /// The path without the slash at its end.
+    /// Returns the path without trailing slashes.
     pub(crate) fn bare_path(&self) -> &str {
         match self.path.trim_end_matches('/') {
             "" => "/",
@@ -63,12 +61,12 @@ impl Asked<'_> {
         }
     }
 
-    /// The first value of a parameter.
+    /// Returns the first value of a query parameter.
     pub(crate) fn parameter(&self, name: &str) -> Option<String> {
         self.parameters().find(|(n, _)| n == name).map(|(_, value)| value)
     }
 
-    /// All parameters, decoded.
+    /// Returns all query parameters, percent-decoded.
     pub(crate) fn parameters(&self) -> impl Iterator<Item = (String, String)> + '_ {
         self.query.split('&').filter(|part| !part.is_empty()).map(|part| {
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
@@ -76,11 +74,12 @@ impl Asked<'_> {
         })
     }
 
-    /// Why what this node knows is not shown to the caller; `names` are those that it has beside its
-    /// addresses.
+    /// Returns an error status and message if the request has an unknown host or a cross-site
+    /// origin. `names` are the node's host names. IP addresses are always accepted.
     ///
-    /// A page of the internet can have its own name lead to an address here, and then read what the browser
-    /// of an operator may read. The name is what it cannot hide. One without a dot is none of the internet.
+    /// This prevents DNS rebinding: a web site can point its own name at this node and then read
+    /// whatever an operator's browser can, but it cannot hide that name. A name without a dot is
+    /// not a public one.
     pub(crate) fn foreign(&self, names: &[String]) -> Option<(u16, String)> {
         let host = self.host.map(host_of)?;
         let known = host.parse::<IpAddr>().is_ok()
@@ -100,7 +99,7 @@ impl Asked<'_> {
     }
 }
 
-/// The host of `host:port`.
+/// Returns the host part of `host:port`.
 pub(crate) fn host_of(authority: &str) -> &str {
     if let Some((host, _)) = authority.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         return host;
@@ -108,7 +107,7 @@ pub(crate) fn host_of(authority: &str) -> &str {
     authority.rsplit_once(':').map_or(authority, |(host, _)| host)
 }
 
-/// Undoes the encoding of a parameter; what is none stays as it is.
+/// Percent-decodes a query component. Invalid escapes are left unchanged.
 fn decoded(text: &str) -> String {
     let hex = |b: u8| char::from(b).to_digit(16).and_then(|d| u8::try_from(d).ok());
     let mut out = Vec::with_capacity(text.len());

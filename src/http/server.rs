@@ -1,7 +1,7 @@
-//! Connections, and their limits.
+//! The HTTP connection loop, with connection limits and timeouts.
 //!
-//! Checks come every second from many places, and each is over at once. What lasts longer is cut off, so
-//! that nobody who opens connections and says nothing keeps a load balancer out.
+//! Health checks arrive every second from many sources and finish immediately. Long-lived
+//! connections are closed, so that idle clients cannot lock out a load balancer.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -28,22 +28,22 @@ use crate::answer::Answer;
 use crate::page::Page;
 use crate::request::{Asked, Caller};
 
-/// Most connections at a time; at one more the newest is closed.
+/// Maximum number of concurrent connections. Further ones are closed immediately.
 const CONNECTIONS_MAX: usize = 512;
-/// Most of them from one address: whoever opens many and says nothing keeps nobody else out.
+/// Maximum number of connections from one address, so that one client cannot use up all of them.
 const ADDRESS_MAX: usize = 64;
-/// How long the head of a request may take, and a connection may be idle.
+/// Timeout for reading the request headers. It also limits how long a connection may be idle.
 const HEAD: Duration = Duration::from_secs(10);
-/// Longest head of a request, in bytes.
+/// Maximum size of the request headers, in bytes.
 const HEAD_BYTES_MAX: usize = 16 * 1024;
-/// How long a connection may last, and then its last answer.
+/// Maximum lifetime of a connection. Its last response then gets `FAREWELL` to finish.
 const LIFE: Duration = Duration::from_secs(120);
 const FAREWELL: Duration = Duration::from_secs(5);
 
-/// What an answer consists of: it may go on for a while.
+/// A response body, which may be streamed.
 pub(crate) type Body = UnsyncBoxBody<Bytes, Infallible>;
 
-/// Answers requests on these connections until `over`, and shows the page where there is one.
+/// Serves HTTP on these connections until `over` completes, including the web UI if one is given.
 pub async fn serve<S>(
     connections: impl Stream<Item = io::Result<(Caller, S)>>,
     answer: impl Fn(&Asked) -> Answer + Send + Sync + 'static,
@@ -74,11 +74,11 @@ pub async fn serve<S>(
     }
 }
 
-/// How many connections there are from each address.
+/// Counts open connections by client address.
 #[derive(Default)]
 struct Room(Mutex<BTreeMap<Option<IpAddr>, usize>>);
 
-/// A connection that counts, for as long as this is held.
+/// Counts one connection until dropped.
 struct Place {
     room: Arc<Room>,
     from: Option<IpAddr>,
@@ -110,7 +110,7 @@ impl Drop for Place {
     }
 }
 
-/// What there is to be asked for.
+/// The request handler and the optional web UI.
 struct Site<A> {
     answer: A,
     page: Option<Page>,
@@ -130,7 +130,7 @@ where
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD)
         .max_buf_size(HEAD_BYTES_MAX)
-        // Many a check of a load balancer closes its half once it has asked.
+        // Many load balancers half-close the connection after sending a health check.
         .half_close(true)
         .serve_connection(TokioIo::new(stream), service);
     let mut connection = pin!(connection);
@@ -142,7 +142,7 @@ where
         }
     };
     if let Err(error) = ended {
-        // Load balancers end their checks with a reset.
+        // Load balancers often end a health check with a TCP reset.
         debug!(%error, "a connection of HTTP has ended");
     }
 }
@@ -163,13 +163,13 @@ impl<A: Fn(&Asked) -> Answer> Site<A> {
         if let Some(page) = self.page.as_ref().and_then(|page| page.instead(&asked, &answer)) {
             return page;
         }
-        // Asked for what is possible, a server answers without a body.
+        // An OPTIONS response has no body.
         let body = if asked.method == "OPTIONS" { Bytes::new() } else { Bytes::from(answer.body) };
         full(answer.status, answer.kind, body)
     }
 }
 
-/// An answer that is there as a whole.
+/// Builds a response with a complete, non-streamed body.
 pub(crate) fn full(status: u16, kind: &str, body: Bytes) -> Response<Body> {
     let mut response = Response::new(Full::new(body).boxed_unsync());
     *response.status_mut() =
@@ -186,7 +186,7 @@ mod tests {
 
     use super::*;
 
-    /// What the server says to these bytes, until it ends the connection.
+    /// Sends raw bytes and returns everything the server writes until it closes the connection.
     async fn said(bytes: &str) -> String {
         let (mut client, server) = tokio::io::duplex(1 << 20);
         let answer = |asked: &Asked| Answer {
@@ -235,7 +235,7 @@ mod tests {
         let mut out = String::new();
         last.read_to_string(&mut out).await.unwrap();
         assert!(out.ends_with("here"), "{out}");
-        // One that was too many is closed.
+        // A connection over the limit is closed.
         assert_eq!(clients.pop().unwrap().read(&mut [0]).await.unwrap(), 0);
     }
 

@@ -1,4 +1,5 @@
-//! What is known at the moment of a request, and what follows from it for one member.
+//! The snapshot of the node's state that an HTTP request is served from, with derived member
+//! status.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,129 +12,127 @@ use quorate_domain::own::Own;
 use quorate_domain::state::ClusterState;
 use quorate_types::{BootTime, ClusterName, Lsn, MemberName, WallMillis};
 
-/// After so long without an answer of a controller nothing is said that only a controller knows. An
-/// election is over much earlier.
+/// After this long without a response from a controller, information that only controllers have is
+/// no longer reported. An election takes much less time.
 const AWAY: Duration = Duration::from_secs(10);
-/// A member that its leader has not heard of for so long is not known to run.
+/// A member that has not reported to the leader for this long has an unknown state.
 const SILENT: Duration = Duration::from_secs(10);
 
-/// What a node knows.
+/// The node's state at the time of an HTTP request.
 #[derive(Debug, Clone, Default)]
 pub struct Sight {
-    /// The moment, by this node's CLOCK_BOOTTIME.
+    /// Time of the request, by this node's `CLOCK_BOOTTIME`.
     pub now: BootTime,
-    /// When what follows was written down.
+    /// Time at which the data below was last refreshed.
     pub written: BootTime,
-    /// The moment by the wall clock.
+    /// Wall-clock time of the request.
     pub wall: WallMillis,
-    /// Name of the control plane.
     pub control_plane: String,
-    /// Name of the node.
     pub node: String,
     /// Version of `hanode`.
     pub version: &'static str,
-    /// The members of the node.
+    /// The node's local members.
     pub members: Arc<Vec<Own>>,
-    /// When a controller last told the node's agent anything.
+    /// Time of the agent's last response from a controller.
     pub heard: Option<BootTime>,
-    /// The clusters of these members, as far as they were told.
+    /// The clusters of the local members, as far as the agent has received them.
     pub clusters: BTreeMap<ClusterName, Cluster>,
-    /// What the controllers agreed on, where the node is one.
+    /// The replicated state, if the node is a controller.
     pub agreed: Option<Arc<ControlState>>,
-    /// What its controller knows of the group, where it takes part.
+    /// Raft status, if the node's controller participates in the group.
     pub raft: Option<Raft>,
-    /// What it sees of each cluster, where it leads.
+    /// Status of each cluster. Set only on the leader.
     pub led: BTreeMap<ClusterName, Led>,
-    /// What proxies tell of their clients, where the node leads: the metric, its labels, and the value.
-    /// Durations are in microseconds.
+    /// Metrics reported by proxies, as (name, labels, value). Set only on the leader. Durations are
+    /// in microseconds.
     pub told: Vec<(&'static str, Vec<String>, u64)>,
-    /// Whether the control API is closed to callers without a key.
+    /// Whether the control API requires a token.
     pub closed: bool,
 }
 
-/// A cluster that the node has a member of.
+/// A cluster that has a member on this node.
 #[derive(Debug, Clone)]
 pub struct Cluster {
-    /// What was agreed on, without its history.
+    /// The cluster's replicated state, without its history.
     pub state: Arc<ClusterState>,
-    /// What the leader knew of its members.
+    /// The leader's last known status of each member.
     pub others: BTreeMap<MemberName, Other>,
 }
 
-/// What the leader knew of a member.
+/// The leader's last known status of a member.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Other {
-    /// How far a primary has written, or a standby that streams has replayed.
+    /// Write LSN of a primary, or replay LSN of a streaming standby.
     pub position: Option<Lsn>,
-    /// How far a standby that streams has flushed.
+    /// Flush LSN of a streaming standby.
     pub received: Option<Lsn>,
-    /// For how long it had not reported; `None` where it never did.
+    /// Time since the member's last report, or `None` if it has never reported.
     pub silent: Option<Duration>,
 }
 
-/// What a controller knows of its group.
+/// A controller's view of the Raft group.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Raft {
     /// The current term.
     pub term: u64,
-    /// Index of the last entry that it has applied.
+    /// Index of the last applied Raft log entry.
     pub applied: u64,
-    /// Whether it leads, and may act.
+    /// Whether this controller is the established leader.
     pub leads: bool,
-    /// Whether it knows a leader.
+    /// Whether a leader is known.
     pub has_leader: bool,
-    /// How long the last append to its log took until it was on disk.
+    /// Duration of the last append to the Raft log, including the flush to disk.
     pub append: Duration,
-    /// How long its last proposal took until it was agreed on.
+    /// Time that the last proposal took to commit.
     pub commit: Option<Duration>,
     /// The voters, as the leader sees them.
     pub voters: Vec<Peer>,
 }
 
-/// A voter.
+/// A Raft voter, as the leader sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Peer {
-    /// Its node.
+    /// Node name.
     pub name: String,
-    /// Whether it answers the leader.
+    /// Whether the voter responds to the leader.
     pub answers: bool,
-    /// How long ago it last did.
+    /// Time since its last response.
     pub contact: Option<Duration>,
-    /// How many entries it lacks.
+    /// Number of Raft log entries that the voter is behind.
     pub lag_entries: Option<u64>,
 }
 
-/// What the leader sees of a cluster.
+/// Cluster status that only the leader has.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Led {
-    /// How many standbys stream from the primary.
+    /// Number of standbys streaming from the primary.
     pub streaming: usize,
-    /// Time since it acknowledged a renewal of the lease.
+    /// Time since the leader last acknowledged a lease renewal.
     pub lease_age: Option<Duration>,
-    /// What can be restored of it; `None` where there are no backups.
+    /// The restorable range, or `None` if the cluster has no backups.
     pub backups: Option<Coverage>,
 }
 
-/// How commits wait for a standby.
+/// A standby's role in synchronous replication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Confirms {
-    /// They do not.
+    /// Commits do not wait for this standby.
     No,
-    /// It comes first, or second...: `FIRST W (N)`.
+    /// Priority-based: `FIRST W (N)`.
     ByPriority,
-    /// As any other: `ANY W (N)`.
+    /// Quorum-based: `ANY W (N)`.
     InQuorum,
 }
 
 impl Other {
-    /// Whether it was heard of lately.
+    /// Checks whether the member has reported recently.
     pub(crate) fn reports(&self) -> bool {
         self.silent.is_some_and(|silent| silent < SILENT)
     }
 }
 
 impl Cluster {
-    /// How commits wait for this member.
+    /// Returns the member's role in synchronous replication.
     pub(crate) fn confirms(&self, member: &MemberName) -> Confirms {
         match self.state.current_sync().filter(|sync| sync.members.contains(member)) {
             None => Confirms::No,
@@ -142,31 +141,32 @@ impl Cluster {
         }
     }
 
-    /// How far the primary has written, as the leader knew.
+    /// Returns the primary's LSN, as last known to the leader.
     pub(crate) fn end(&self) -> Option<Lsn> {
         self.others.get(self.state.active_primary()?)?.position
     }
 }
 
 impl Sight {
-    /// The member of that name.
+    /// Looks up a local member.
     pub(crate) fn member(&self, cluster: &ClusterName, name: &MemberName) -> Option<&Own> {
         self.members.iter().find(|m| m.cluster == *cluster && m.name == *name)
     }
 
-    /// Whether a controller has answered the node's agent lately.
+    /// Checks whether a controller has responded to the agent recently.
     pub(crate) fn hears(&self) -> bool {
         self.heard.is_some_and(|heard| self.now.since(heard) < AWAY)
     }
 
-    /// How commits wait for a member of the node, while that is known.
+    /// Returns a local member's role in synchronous replication, or `None` if it is not currently
+    /// known.
     pub(crate) fn confirms(&self, own: &Own) -> Option<Confirms> {
         let cluster = self.clusters.get(&own.cluster).filter(|_| self.hears())?;
         Some(cluster.confirms(&own.name))
     }
 
-    /// How far a standby of the node is behind the newest position of the primary that it has heard of, in
-    /// what it has received, and in what it has replayed. `None` where no such position is known.
+    /// Returns a local standby's receive lag and replay lag in bytes, relative to the newest known
+    /// LSN of the primary. Returns `None` if no such LSN is known.
     pub(crate) fn lag(&self, own: &Own) -> Option<(u64, u64)> {
         if let Some(state) = crate::words::following(own) {
             return Some((state.lag_bytes, state.lag_bytes));

@@ -1,6 +1,6 @@
-//! A member in Patroni's words.
+//! Maps a member to Patroni's states, roles, tags and value formats.
 //!
-//! Tools compare these words and numbers, so each has to mean there what it means here (Patroni's
+//! Tools compare these strings and numbers, so each must mean the same as in Patroni (see its
 //! `docs/rest_api.rst`, and its table of states, whose numbers are fixed).
 
 use quorate_domain::observation::{Condition, Data, Progress, StandbyView};
@@ -9,10 +9,10 @@ use quorate_domain::standby::Following;
 use quorate_types::{BootTime, Tags, calendar};
 use serde_json::{Map, Value, json};
 
-/// The version whose interface this is.
+/// The Patroni version whose API is emulated.
 pub(crate) const PATRONI: &str = "4.1.4";
 
-/// What PostgreSQL does.
+/// State of a member's PostgreSQL server, in Patroni's terms.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum State {
     Initialising,
@@ -23,7 +23,7 @@ pub(crate) enum State {
     Stopping,
     Stopped,
     Crashed,
-    /// It runs, and did not answer when it was last asked.
+    /// The server is running but did not respond to the last query.
     Unknown,
 }
 
@@ -38,7 +38,7 @@ impl State {
             Condition::BootstrapFailed { .. } => Self::InitialisingFailed,
             Condition::Cloning { .. } => Self::Cloning,
             Condition::Standby(_) => Self::Running,
-            // A standby that is being sealed answers reads as before.
+            // A standby that is being sealed still serves reads.
             Condition::Starting if own.answers => Self::Running,
             Condition::Starting | Condition::Rewinding => Self::Starting,
             Condition::Primary(_) if own.answers => Self::Running,
@@ -62,14 +62,15 @@ impl State {
         }
     }
 
-    /// The number in `patroni_postgres_state`.
+    /// Returns the value for the `patroni_postgres_state` metric.
     pub(crate) fn number(self) -> u8 {
         match self {
             Self::Initialising => 0,
             Self::InitialisingFailed => 1,
             Self::Cloning => 4,
             Self::Running => 5,
-            // There is none for a server that does not answer: it takes no sessions, as one that starts.
+            // Patroni has no number for an unresponsive server. Like a starting one, it accepts no
+            // sessions.
             Self::Starting | Self::Unknown => 6,
             Self::Stopping => 11,
             Self::Stopped => 12,
@@ -78,17 +79,17 @@ impl State {
     }
 }
 
-/// What a member is to its cluster.
+/// A member's role, in Patroni's terms.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// Its epoch is active, and its lease runs.
+    /// The member's epoch is active and its lease is valid.
     Primary,
     Replica,
-    /// It was promoted, and does not take writes yet.
+    /// Promoted, but not accepting writes yet.
     Promoted,
-    /// It took writes, and its lease is over.
+    /// The member was accepting writes, but its lease has expired.
     Demoted,
-    /// It has no data yet.
+    /// The member has no data yet.
     Uninitialised,
 }
 
@@ -117,13 +118,14 @@ impl Role {
     }
 }
 
-/// Whether it streams from its primary, or from whom it is to.
+/// Checks whether the member is streaming from its primary or configured upstream.
 pub(crate) fn streams(own: &Own) -> bool {
     matches!(&own.report.condition, Condition::Standby(StandbyView { streaming: Some(_), .. }))
         || following(own).is_some_and(|state| state.streaming)
 }
 
-/// Its replay as a member of a standby cluster, which ends once the agent runs a server.
+/// Returns the member's replay status in a standby cluster. Returns `None` once the agent runs a
+/// server itself.
 pub(crate) fn following(own: &Own) -> Option<&Following> {
     let is_idle = matches!(
         own.report.condition,
@@ -132,7 +134,7 @@ pub(crate) fn following(own: &Own) -> Option<&Following> {
     Following::of(&own.report).filter(|_| is_idle)
 }
 
-/// The tags of a member. Those that say what holds anyway are left out, as there.
+/// Builds the `tags` object. As in Patroni, tags with default values are omitted.
 pub(crate) fn tags(tags: &Tags, priority: i32) -> Map<String, Value> {
     let flags = [
         ("nofailover", tags.nofailover),
@@ -151,12 +153,13 @@ pub(crate) fn tags(tags: &Tags, priority: i32) -> Map<String, Value> {
     out
 }
 
-/// There 0 means never, and 1 is the usual.
+/// Converts to Patroni's `failover_priority`, where 0 means never and 1 is the default.
 pub(crate) fn failover_priority(tags: &Tags, priority: i32) -> i32 {
     if tags.nofailover { 0 } else { priority.saturating_add(1) }
 }
 
-/// PostgreSQL's `server_version_num`: 150006 for "15.6"; 0 where that is not known.
+/// Converts a version string to `server_version_num`, such as 150006 for "15.6". Returns 0 if it is
+/// unknown.
 pub(crate) fn server_version(text: &str) -> u32 {
     let number = |text: &str| -> u32 {
         let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
@@ -166,12 +169,13 @@ pub(crate) fn server_version(text: &str) -> u32 {
     number(major) * 10_000 + number(minor)
 }
 
-/// A number for a version as Patroni makes it: 40104 for "4.1.4".
+/// Converts a version to Patroni's numeric form, such as 40104 for "4.1.4".
 pub(crate) fn version_number(text: &str) -> u32 {
     text.split('.').take(3).fold(0, |sum, part| sum * 100 + part.parse::<u32>().unwrap_or(0))
 }
 
-/// A time of the wall clock as Python writes it, `between` its date and its time.
+/// Formats microseconds since the Unix epoch as Python does, with `between` separating the date and
+/// the time.
 pub(crate) fn time(us: i64, between: char) -> String {
     let us = u64::try_from(us).unwrap_or(0);
     let (days, of_day) = (us / 86_400_000_000, us % 86_400_000_000);

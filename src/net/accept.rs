@@ -1,4 +1,4 @@
-//! Taking connections: encrypted ones and, as long as they are allowed, plain ones, on one port.
+//! Accepts TLS connections and, where allowed, plaintext connections on the same port.
 
 use std::future::poll_fn;
 use std::io;
@@ -19,33 +19,34 @@ use crate::Identity;
 use crate::connection::Connection;
 use crate::peer::Way;
 
-/// How long a greeting may take.
+/// Timeout for a connection's handshake.
 pub(super) const GREETING: Duration = Duration::from_secs(5);
-/// So many connections may be in their greeting at once; more wait in the kernel. Those that stand lose
-/// nothing by it.
+/// Maximum number of connections in their handshake. Further ones wait in the kernel's backlog, and
+/// established connections are unaffected.
 const GREETINGS_MAX: usize = 1024;
-/// So many of them are worked on at a time.
+/// Maximum number of handshakes that are polled at a time.
 const GREETED_AT_ONCE: usize = 8;
-/// Pause after a connection could not be taken: no file descriptor was left, say.
+/// Delay after a failed accept, for example when file descriptors have run out.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(50);
-/// What an encrypted connection begins with. HTTP/2 begins with a `P`.
+/// First byte of a TLS connection. Plaintext HTTP/2 starts with `P`.
 const HANDSHAKE: u8 = 0x16;
 
-/// The connections that come in, each once its greeting is over: nobody waits for a slow one. Ends
-/// the listening where it is dropped.
+/// A stream of connections that have completed their handshake, so that a slow handshake delays no
+/// other. Dropping it stops the listener.
 pub(super) struct Incoming {
     ready: mpsc::Receiver<Connection>,
     task: tokio::task::JoinHandle<()>,
 }
 
 impl Incoming {
-    /// Takes connections from `listener`. Without certificates all are taken as they are.
+    /// Accepts gRPC connections from `listener`. If the node has no certificates, all are treated
+    /// as plaintext.
     pub(super) fn new(listener: TcpListener, identity: Identity) -> Self {
         let (taken, ready) = mpsc::channel(16);
         Self { ready, task: tokio::spawn(take(listener, identity, None, taken)) }
     }
 
-    /// The same for callers that speak another protocol than gRPC, by its name in a greeting.
+    /// Accepts connections for a protocol other than gRPC. `protocol` is its ALPN name.
     pub(super) fn of_others(
         listener: TcpListener,
         identity: Identity,
@@ -55,7 +56,7 @@ impl Incoming {
         Self { ready, task: tokio::spawn(take(listener, identity, Some(protocol), taken)) }
     }
 
-    /// Takes connections from the socket of this machine.
+    /// Accepts connections from the local Unix socket.
     pub(super) fn of_machine(listener: UnixListener) -> Self {
         let (taken, ready) = mpsc::channel(16);
         let task = async move {
@@ -87,7 +88,7 @@ impl Stream for Incoming {
     }
 }
 
-/// What was accepted; after a failure nothing, and a pause.
+/// Returns the accepted connection. On failure, sleeps briefly and returns `None`.
 async fn or_pause<T>(accepted: io::Result<T>) -> Option<T> {
     match accepted {
         Ok(accepted) => Some(accepted),
@@ -113,7 +114,7 @@ async fn take(
         tokio::spawn(async move {
             let greets = in_turn(&turn, greet(stream, address, &identity, protocol));
             match tokio::time::timeout(GREETING, greets).await {
-                // Nobody takes it once the server ends.
+                // The receiver is gone once the server shuts down.
                 Ok(Ok(connection)) => drop(taken.send(connection).await),
                 Ok(Err(error)) => debug!(%address, %error, "a greeting has failed"),
                 Err(_) => debug!(%address, "a greeting has taken too long"),
@@ -123,8 +124,8 @@ async fn take(
     }
 }
 
-/// Has `work` go on only when it is its turn, after everything else that is ready. A thousand greetings at once would
-/// stand before every renewal for half a second.
+/// Runs `work` at low priority: each poll takes a permit and first yields to all other ready tasks.
+/// Otherwise a thousand simultaneous handshakes would delay every lease renewal by half a second.
 async fn in_turn<T>(turn: &Semaphore, work: impl Future<Output = T>) -> T {
     let mut work = pin!(work);
     loop {
@@ -132,7 +133,7 @@ async fn in_turn<T>(turn: &Semaphore, work: impl Future<Output = T>) -> T {
         tokio::task::yield_now().await;
         let step = poll_fn(|cx| match turn.take() {
             Some(_turn) => work.as_mut().poll(cx).map(Some),
-            // It was woken.
+            // The work was woken, so queue for another permit.
             None => Poll::Ready(None),
         });
         if let Some(done) = step.await {

@@ -7,7 +7,8 @@ use tonic::body::Body;
 use tonic::codegen::http::header::{CONTENT_TYPE, ORIGIN};
 use tonic::codegen::http::{HeaderMap, Response, StatusCode};
 
-/// The response to a request that is not from a gRPC client; `None` if it is from one.
+/// Returns the error response for a request that is not from a gRPC client, or `None` for one that
+/// is.
 pub(super) fn refusal(headers: &HeaderMap) -> Option<Response<Body>> {
     let content_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let subtype = content_type.and_then(|value| value.strip_prefix("application/grpc"));

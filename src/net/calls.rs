@@ -1,10 +1,12 @@
-//! Calls with a deadline, over connections that are kept, and dialled anew where nobody answers.
+//! A pool of gRPC connections that enforces call timeouts and reconnects when a peer stops
+//! responding.
 //!
-//! After a cut of some seconds TCP waits for its next retransmission, long after the network is well
-//! again. So a connection on which nothing was answered for some time is left behind.
+//! After an outage of a few seconds, TCP waits for its next retransmission long after the network
+//! has recovered. So a connection without any response for some time is replaced.
 //!
-//! But a node that is only busy gets busier by every greeting: with hundreds of callers it would never answer in time
-//! again. So each connection in a row gets longer than the one before, and one that the kernel watches gets longest.
+//! However, every handshake adds load to a node that is merely busy, and with hundreds of callers
+//! it would never catch up. So each consecutive connection gets a longer timeout than the previous
+//! one, and a connection that the kernel monitors gets the longest.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -15,43 +17,43 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::{Caller, Channel, DialOptions, Error, Identity, Stranger, dial};
 
-/// How often connections are made anew while the secret changes.
+/// Interval between reconnects while the shared secret is being rotated.
 const GREET_AGAIN: Duration = Duration::from_secs(5);
 
-/// So much longer each connection in a row is waited for, and at most.
+/// Increase of the stall timeout with each consecutive reconnect, up to `PATIENCE_MAX`.
 const PATIENCE: Duration = Duration::from_secs(1);
 const PATIENCE_MAX: Duration = Duration::from_secs(4);
 
-/// The calls of a node to others, over one connection to each address and lane. Lanes are
-/// connections of their own: what goes over one never stands before what goes over another.
+/// A node's connections to other nodes, one per address and lane. Separate lanes avoid head-of-line
+/// blocking between kinds of traffic.
 pub struct Calls<L> {
     identity: Identity,
     options: DialOptions,
-    /// For how long calls may go unanswered until the connection is left.
+    /// Time without a response after which a connection is replaced.
     silent_max: Duration,
-    /// Whether the kernel ends a connection that is cut.
+    /// Whether the kernel closes a broken connection.
     is_watched: bool,
     open: Mutex<BTreeMap<(String, L), Open>>,
 }
 
 struct Open {
     channel: Channel,
-    /// What the node showed when it was dialled, and when that was.
+    /// Version of the node's credentials when the connection was dialed.
     shown: u64,
     made: Instant,
-    /// Tells this connection from one that was dialled after it.
+    /// Distinguishes this connection from later ones with the same key.
     identity: Arc<()>,
     answered_at: Option<Instant>,
-    /// When the first call began that was given up without an answer to it or to a later one.
+    /// Start time of the first call that timed out with no response since.
     silent_since: Option<Instant>,
-    /// For how much longer than usual it may be silent.
+    /// Time added to the stall timeout for this connection.
     patience: Duration,
-    /// It was silent for too long.
+    /// Set when the connection has been unresponsive for too long and must be replaced.
     is_left: bool,
 }
 
 impl<L: Ord + Copy> Calls<L> {
-    /// No connection yet.
+    /// Creates an empty pool.
     pub fn new(identity: Identity, options: DialOptions, silent_max: Duration) -> Self {
         let is_watched = options.unacknowledged_max.is_some() && identity.keys().is_some();
         Self { identity, options, silent_max, is_watched, open: Mutex::default() }
@@ -61,11 +63,11 @@ impl<L: Ord + Copy> Calls<L> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes one call to the node at `address`, which is given up after `deadline`. Whoever gives it
-    /// up before may just drop it. `send` is to send the request over the connection that it gets.
+    /// Makes one call to the node at `address`, with `deadline` as its timeout. Dropping the future
+    /// cancels the call. `send` must send the request over the given channel.
     ///
     /// # Errors
-    /// What the node answered, or that nobody did.
+    /// Returns the node's error status, or a timeout or connection failure.
     pub async fn call<M, R, F>(
         &self,
         (address, lane): (&str, L),
@@ -80,7 +82,8 @@ impl<L: Ord + Copy> Calls<L> {
         let mut call = call.map_err(|error| Status::unavailable(error.to_string()))?;
         let mut request = Request::new(message);
         request.set_timeout(deadline);
-        // The header tells the other side; this bound holds where nobody answers at all.
+        // The gRPC header informs the peer. The local timeout covers a peer that does not respond
+        // at all.
         let answer = tokio::time::timeout(deadline, send(call.channel.clone(), request)).await;
         let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
         let answer = answer.map_err(|status| match Stranger::among(&status) {
@@ -88,26 +91,27 @@ impl<L: Ord + Copy> Calls<L> {
             None => status,
         });
         call.end = match answer.as_ref().map_err(Status::code) {
-            // The client's own timer ends a call with `Cancelled`.
+            // The client's own timer fails a call with `Cancelled`.
             Err(Code::DeadlineExceeded | Code::Cancelled) => End::Silent,
-            // What was shown over this connection is out of force.
+            // The credentials used on this connection are no longer valid.
             Err(Code::Unauthenticated) => End::Refused,
             _ => End::Answered,
         };
         answer.map(Response::into_inner)
     }
 
-    /// The connection to the node at `address`, for whoever makes the calls himself.
+    /// Returns the channel to the node at `address`, for callers that make their own calls.
     ///
     /// # Errors
-    /// The address is none.
+    /// Fails if the address is malformed.
     pub fn channel(&self, address: &str, lane: L) -> Result<Channel, Error> {
         let mut open = self.lock();
         self.open(&mut open, (address.to_owned(), lane)).map(|known| known.channel.clone())
     }
 
-    /// The connection that is kept, or another in its place: what a node shows may have changed since,
-    /// and while the secret changes it finds out in a greeting whether the other side has the new one.
+    /// Returns the pooled connection, or replaces it if it has stalled or the node's credentials
+    /// have changed. During secret rotation it also reconnects periodically, because only a
+    /// handshake reveals whether the peer has the new secret.
     fn open<'a>(
         &self,
         open: &'a mut BTreeMap<(String, L), Open>,
@@ -150,18 +154,18 @@ impl<L: Ord + Copy> Calls<L> {
     }
 }
 
-/// How a call ended.
+/// The outcome of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum End {
-    /// Its caller gave it up: at its deadline, or before.
+    /// The caller dropped the call, at or before its deadline.
     Dropped,
     Answered,
-    /// Another connection may be let in.
+    /// Authentication failed. A new connection may succeed.
     Refused,
     Silent,
 }
 
-/// A call on its way.
+/// A call in flight. Dropping it updates the health of its connection.
 struct Call<'a, L: Ord + Copy> {
     calls: &'a Calls<L>,
     key: (String, L),

@@ -1,5 +1,5 @@
-//! A certificate of the operator's own, for people and programs that know the nodes by it. Nodes know
-//! each other by the secret that they share, whatever this one says.
+//! Loads and validates an operator-provided TLS certificate, which is presented to API clients.
+//! Nodes authenticate each other with the shared secret, independently of this certificate.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,19 +15,20 @@ use x509_cert::der::Decode as _;
 
 use crate::keys::{H2, provider};
 
-/// A certificate with its key that clients can be shown.
+/// An operator-provided certificate and private key, ready to present to clients.
 #[derive(Clone)]
 pub struct OwnCertificate {
     pub(super) server: Arc<ServerConfig>,
-    /// When it ends, since 1970.
+    /// Expiry time, since the Unix epoch.
     pub ends: Duration,
 }
 
 impl OwnCertificate {
-    /// Takes the texts of two files. `host` is where clients reach this node.
+    /// Parses and validates a PEM certificate chain and key. `host` is the name by which clients
+    /// reach this node.
     ///
     /// # Errors
-    /// What is wrong, as a clause. The key is never shown.
+    /// Returns the problem as a sentence fragment. It never includes the key.
     pub fn read(chain: &str, key: &str, host: &str, now: Duration) -> Result<Self, String> {
         let chain = CertificateDer::pem_slice_iter(chain.as_bytes()).collect::<Result<Vec<_>, _>>();
         let chain = chain.map_err(|_| "holds no certificate that can be read")?;
@@ -70,7 +71,7 @@ mod tests {
 
     use super::*;
 
-    /// Midnight of the first of January of a year from 2024 on, roughly.
+    /// Returns roughly January 1 of a year from 2024 on, as time since the Unix epoch.
     fn year(year: u64) -> Duration {
         Duration::from_secs((year - 1970) * 31_557_600)
     }

@@ -1,4 +1,4 @@
-//! A connection, encrypted or not.
+//! A connection type that wraps TLS, plaintext and Unix socket streams.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,14 +11,14 @@ use tonic::transport::server::Connected;
 use crate::peer::{Peer, Way};
 use crate::protection::PlainConnection;
 
-/// A connection, encrypted or not.
+/// A byte stream with information about its peer.
 pub(super) struct Connection {
     stream: Box<dyn Stream>,
     peer: Peer,
     _noted: Option<PlainConnection>,
 }
 
-/// What a connection is made of.
+/// The underlying stream of a connection.
 pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
@@ -32,7 +32,7 @@ impl Connection {
         Self { stream: Box::new(stream), peer: Peer { address, way }, _noted: None }
     }
 
-    /// The same, noted for as long as it stands.
+    /// Attaches a guard that tracks this plaintext connection while it is open.
     pub(super) fn noted(self, noted: PlainConnection) -> Self {
         Self { _noted: Some(noted), ..self }
     }

@@ -1,4 +1,5 @@
-//! Making a connection to a node: an encrypted one, unless the other side cannot and need not.
+//! Connects to a node over TLS, and falls back to plaintext if the peer has no TLS and the policy
+//! allows it.
 
 use std::future::Future;
 use std::io;
@@ -22,23 +23,23 @@ use crate::connection::Connection;
 use crate::keys::{ANY_NODE, stranger};
 use crate::{Caller, DialOptions, Identity, Stranger, Way};
 
-/// Makes connections to nodes.
+/// The TLS connector for gRPC channels to nodes.
 pub(super) struct Connector {
     who: Who,
     options: DialOptions,
 }
 
-/// Who connects.
+/// The identity of the connecting side.
 #[derive(Clone)]
 enum Who {
-    /// A node. Another one may be of a version that knows no encryption.
+    /// A node. Its peer may run a version without TLS.
     Node(Identity),
-    /// The holder of a key, who shows it to nobody else.
+    /// An API client with a token, which is never sent over plaintext.
     Holder(Arc<ClientConfig>),
 }
 
 impl Connector {
-    /// For this caller; `None` where he does not encrypt.
+    /// Creates a connector for this caller, or returns `None` if the caller does not use TLS.
     pub(super) fn of(caller: &Caller, options: &DialOptions) -> Option<Self> {
         let who = match caller {
             Caller::Node(identity) => identity.keys().map(|_| Who::Node(identity.clone()))?,
@@ -60,10 +61,11 @@ impl Service<Uri> for Connector {
         Poll::Ready(Ok(()))
     }
 
-    /// Whoever asks bounds the time that this takes.
+    /// The caller is responsible for the timeout.
     fn call(&mut self, uri: Uri) -> Self::Future {
         let (who, options) = (self.who.clone(), self.options.clone());
-        // A task, since nobody looks at this between two calls, and the other side waits for the end of its greeting.
+        // Spawn a task: this future is not polled between RPCs, and the peer is waiting for the
+        // handshake to finish.
         let mut task = JoinSet::new();
         task.spawn(async move {
             let address = uri.authority().map_or("", |address| address.as_str());
@@ -76,7 +78,7 @@ impl Service<Uri> for Connector {
 async fn connect(address: &str, who: Who, options: &DialOptions) -> Result<Connection, Failure> {
     let stream = open(address, options).await?;
     let peer = Some(stream.peer_addr()?);
-    // What is shown can change between two connections.
+    // The certificates can change between connections.
     let keys = match &who {
         Who::Node(identity) => identity.keys().map(|keys| (identity, keys)),
         Who::Holder(_) => None,
@@ -115,8 +117,8 @@ async fn connect(address: &str, who: Who, options: &DialOptions) -> Result<Conne
     Ok(Connection::new(stream, peer, Way::Plain).noted(plain))
 }
 
-/// Whether this is what an encrypted greeting gets from a node that knows none: an answer of another
-/// protocol, or the end of the connection.
+/// Checks whether a failed TLS handshake indicates a peer without TLS: it replied in another
+/// protocol or closed the connection.
 fn is_plain(error: &io::Error, said: Option<&rustls::Error>) -> bool {
     match said {
         Some(said) => matches!(said, rustls::Error::InvalidMessage(_)),

@@ -1,4 +1,4 @@
-//! A connection to a node.
+//! Creates gRPC channels to nodes.
 
 use std::error::Error as StdError;
 use std::time::Duration;
@@ -12,25 +12,26 @@ use crate::accept::GREETING;
 use crate::connector::Connector;
 use crate::identity::Caller;
 
-/// A connection to a node. Every call over it shows who calls.
+/// A gRPC channel to a node, which adds the caller's credentials to every call.
 pub type Channel = InterceptedService<transport::Channel, Caller>;
 
-/// How a connection is made and watched.
+/// Connect timeout and keepalive settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DialOptions {
-    /// How long connecting may take. A call's own deadline holds beside it.
+    /// Timeout for connecting. Each call's own deadline also applies.
     pub connect_timeout: Duration,
-    /// Time without traffic after which the connection is probed.
+    /// Idle time after which a keepalive probe is sent.
     pub keepalive_interval: Duration,
-    /// How long the probe's answer may take before the connection is given up.
+    /// Time to wait for the keepalive response before closing the connection.
     pub keepalive_timeout: Duration,
-    /// For how long the other machine may leave unacknowledged what is sent to it. Its kernel does that however busy its
-    /// processes are, so this tells a cut from a load. With it an idle connection is probed by the kernel alone.
+    /// `TCP_USER_TIMEOUT`: how long sent data may remain unacknowledged. The peer's kernel
+    /// acknowledges data however busy its processes are, so this distinguishes a network failure
+    /// from overload. When set, only the kernel probes idle connections.
     pub unacknowledged_max: Option<Duration>,
 }
 
 impl Default for DialOptions {
-    /// A dead host is noticed in 4 s, without traffic as well.
+    /// Detects a dead host within 4 s, even without traffic.
     fn default() -> Self {
         Self {
             connect_timeout: Duration::from_secs(1),
@@ -41,15 +42,16 @@ impl Default for DialOptions {
     }
 }
 
-/// A connection to the node at `address` that is made when it is first used, and again after every
-/// loss. The address is `host:port`, or [`SOCKET`] with a path. Nothing is dialled here. Call it inside a tokio runtime.
+/// Creates a lazy channel to `address`, which connects on first use and reconnects after every
+/// failure. The address is `host:port`, or [`SOCKET`] followed by a path. Must be called inside a
+/// tokio runtime.
 ///
 /// # Errors
-/// The address is none.
+/// Fails if the address is malformed.
 pub fn dial(address: &str, caller: Caller, options: &DialOptions) -> Result<Channel, Error> {
     let endpoint = endpoint(address, options)?;
     let channel = match Connector::of(&caller, options) {
-        // To begin a greeting anew would make a node slower that is slow with it.
+        // Allow for the whole handshake: restarting it would only add load to a slow node.
         Some(connector) => endpoint
             .connect_timeout(options.connect_timeout + GREETING)
             .connect_with_connector_lazy(connector),
@@ -58,10 +60,10 @@ pub fn dial(address: &str, caller: Caller, options: &DialOptions) -> Result<Chan
     Ok(InterceptedService::new(channel, caller))
 }
 
-/// The same, made at once. Whoever gives up waiting drops it.
+/// Like `dial`, but connects immediately. Dropping the future cancels the attempt.
 ///
 /// # Errors
-/// The address is none, or nobody takes the connection.
+/// Fails if the address is malformed or the connection cannot be established.
 pub async fn connect(
     address: &str,
     caller: Caller,
@@ -76,15 +78,15 @@ pub async fn connect(
     Ok(InterceptedService::new(channel, caller))
 }
 
-/// Whether `address` is one that can be dialled.
+/// Validates the syntax of `address`.
 ///
 /// # Errors
-/// It is not.
+/// Fails if the address is malformed.
 pub fn check(address: &str) -> Result<(), Error> {
     endpoint(address, &DialOptions::default()).map(drop)
 }
 
-/// What the address of a socket of this machine begins with; its path follows.
+/// Prefix of a Unix socket address. The path follows it.
 pub const SOCKET: &str = "unix:";
 
 fn endpoint(address: &str, options: &DialOptions) -> Result<Endpoint, Error> {
@@ -110,7 +112,8 @@ fn endpoint(address: &str, options: &DialOptions) -> Result<Endpoint, Error> {
         .keep_alive_while_idle(options.unacknowledged_max.is_none()))
 }
 
-/// The innermost reason, which is the one that says something: "connection refused".
+/// Returns the message of the innermost error, which is the informative one, such as "connection
+/// refused".
 pub fn cause(error: &(dyn StdError + 'static)) -> String {
     let mut cause = error;
     while let Some(inner) = cause.source() {

@@ -1,4 +1,5 @@
-//! Who calls, and which services are open to him: asked here for every call, and nowhere else.
+//! Credentials of nodes and API clients, and the single check that restricts internal services to
+//! nodes.
 
 use std::fmt;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -19,23 +20,23 @@ use crate::{Error, FOR_NODE, KEY, Peer, Way};
 
 /// Metadata key: name of the control plane.
 const CONTROL_PLANE: &str = "quorate-control-plane";
-/// Metadata key: the token, a secret.
+/// Metadata key for the secret node token.
 const TOKEN: &str = "quorate-token";
-/// What a node is told that does not encrypt where that is required.
+/// Error message for a node that uses plaintext when TLS is required.
 const PLAIN_REFUSED: &str = "calls between the nodes of this control plane have to be encrypted: the \
                              caller runs an older version, or something on the way breaks TLS";
-/// What a node is told whose connection is older than the secret.
+/// Error message for a node whose connection was authenticated with a retired secret.
 const FORMER_REFUSED: &str = "the secret that this connection was made with is out of force";
-/// What the paths of the services begin with that nodes have for each other.
+/// Path prefix of the services that only nodes may call.
 const BETWEEN_NODES: &str = "/quorate.internal.";
 
-/// For how long connections go on that were made with a secret which is out of force: until then each
-/// node has made new ones.
+/// How long connections authenticated with a retired secret remain accepted. Every node reconnects
+/// within this time.
 const STANDING: Duration = Duration::from_secs(60);
 
-/// What nodes show each other: a certificate, or over a plain connection the name of the control plane,
-/// so that strangers are told apart, and a token, so that they are kept out. Clones share it, also
-/// where it is changed.
+/// The credentials that nodes present to each other. Over TLS this is a certificate. Over plaintext
+/// it is the control plane's name, to recognize foreign nodes, and a token, to keep them out.
+/// Clones share the credentials, including later changes.
 #[derive(Clone)]
 pub struct Identity {
     control_plane: MetadataValue<Ascii>,
@@ -44,16 +45,16 @@ pub struct Identity {
     met: Arc<Met>,
 }
 
-/// What is shown now.
+/// The current credentials.
 struct Shown {
-    /// One for each secret, the wanted one first.
+    /// One token per secret, with the preferred secret first.
     tokens: Vec<MetadataValue<Ascii>>,
     keys: Option<Keys>,
-    /// What people and programs are shown in the place of the node's own certificate.
+    /// Certificate presented to API clients instead of the node's own.
     clients: Option<OwnCertificate>,
-    /// Keys that are out of force, and since when.
+    /// The previous certificates, and when they were retired.
     former: Option<(Keys, Instant)>,
-    /// Grows with every change.
+    /// Incremented on every change.
     number: u64,
 }
 
@@ -66,15 +67,15 @@ impl fmt::Debug for Identity {
 }
 
 impl Identity {
-    /// Checks that both can be sent as metadata.
+    /// Creates an identity. Fails unless both values are valid gRPC metadata.
     pub fn new(control_plane: &str, token: &str) -> Result<Self, Error> {
         Self::of_tokens(control_plane, [token])
     }
 
-    /// The same with a token for each secret, the wanted one first.
+    /// Like `new`, with one token per secret and the preferred secret first.
     ///
     /// # Errors
-    /// The name or a token cannot be sent.
+    /// Fails if the name or a token is not valid gRPC metadata.
     pub fn of_tokens<'a>(
         control_plane: &str,
         tokens: impl IntoIterator<Item = &'a str>,
@@ -95,15 +96,15 @@ impl Identity {
         Ok(Self { control_plane, shown, protection: Arc::default(), met: Arc::default() })
     }
 
-    /// With certificates, so that connections to nodes that have them too are encrypted.
+    /// Adds certificates, which enables TLS to other nodes that have them.
     #[must_use]
     pub fn with_keys(self, keys: Keys) -> Self {
         self.shown.write().unwrap_or_else(PoisonError::into_inner).keys = Some(keys);
         self
     }
 
-    /// From now on this is shown and accepted, what `other` shows. Connections are made anew at their
-    /// next call.
+    /// Replaces the presented and accepted credentials with those of `other`. Connections are
+    /// re-established at their next call.
     pub fn change(&self, other: &Self) {
         let (tokens, keys) = other.read(|shown| (shown.tokens.clone(), shown.keys.clone()));
         let mut shown = self.shown.write().unwrap_or_else(PoisonError::into_inner);
@@ -117,41 +118,41 @@ impl Identity {
         what(&self.shown.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Its certificates, where it has any.
+    /// Returns the node's certificates, if any.
     pub fn keys(&self) -> Option<Keys> {
         self.read(|shown| shown.keys.clone())
     }
 
-    /// From now on people and programs are shown this certificate.
+    /// Sets the certificate that is presented to API clients.
     pub fn show_to_clients(&self, own: OwnCertificate) {
         self.shown.write().unwrap_or_else(PoisonError::into_inner).clients = Some(own);
     }
 
-    /// What is answered to who asks for this host.
+    /// Selects the TLS configuration for the server name (SNI) that the client requested.
     pub(super) fn server_for(&self, keys: &Keys, host: Option<&str>) -> Arc<ServerConfig> {
         let own = self.read(|shown| shown.clients.as_ref().map(|own| own.server.clone()));
         own.filter(|_| host != Some(ANY_NODE)).unwrap_or_else(|| keys.server())
     }
 
-    /// The number of what it shows, and whether that is about to change.
+    /// Returns the version of the credentials, and whether a secret rotation is in progress.
     pub(super) fn version(&self) -> (u64, bool) {
         self.read(|shown| (shown.number, shown.keys.as_ref().is_some_and(Keys::change)))
     }
 
-    /// Which secret others have.
+    /// Returns the record of which secret each peer has.
     pub fn met(&self) -> &Arc<Met> {
         &self.met
     }
 
-    /// Takes note of who has shown this chain, which a greeting with `keys` has accepted. Returns the
-    /// secret that he has; `None` for one who is no node.
+    /// Records the peer that presented this chain in a successful handshake with `keys`. Returns
+    /// the ID of its secret, or `None` if it is not a node.
     pub(super) fn meet(&self, keys: &Keys, chain: Option<&[CertificateDer<'_>]>) -> Option<u64> {
         let proven = keys.proven(chain?)?;
         self.met.note(&proven);
         Some(proven.secret)
     }
 
-    /// Whether a connection may go on over which this secret was shown.
+    /// Checks whether a connection authenticated with this secret is still accepted.
     fn accepts(&self, secret: u64) -> bool {
         self.read(|shown| {
             let stands = |(keys, since): &(Keys, Instant)| {
@@ -162,12 +163,12 @@ impl Identity {
         })
     }
 
-    /// Whether plain connections between nodes are allowed, and who has them.
+    /// Returns the TLS policy, which also tracks plaintext peers.
     pub fn protection(&self) -> &Arc<Protection> {
         &self.protection
     }
 
-    /// Whether a call of this path may be made by who shows these headers, over a connection to `peer`.
+    /// Checks whether a call to `path` is allowed, given its headers and its connection's `peer`.
     pub(super) fn admits(
         &self,
         path: &str,
@@ -201,23 +202,23 @@ impl Identity {
     }
 }
 
-/// Who calls, as each call shows it.
+/// The credentials that a client attaches to each call.
 #[derive(Debug, Clone)]
 pub enum Caller {
     /// A node of the control plane.
     Node(Identity),
-    /// A person or a program, who shows nothing.
+    /// An API client without credentials.
     Anybody,
-    /// One with a key.
+    /// An API client that uses TLS, usually with a token.
     Holder(Holder),
-    /// One on the machine of a node, who calls another node through it: that at this address.
+    /// A local client whose calls the local node forwards to the node at this address.
     Through(MetadataValue<Ascii>),
 }
 
-/// What a person or a program shows and trusts who has a key.
+/// An API client's token and the CA that it trusts.
 #[derive(Clone)]
 pub struct Holder {
-    /// `None` for one who has none yet.
+    /// `None` if the client has no token yet.
     key: Option<MetadataValue<Ascii>>,
     pub(super) client: Arc<ClientConfig>,
 }
@@ -229,11 +230,11 @@ impl fmt::Debug for Holder {
 }
 
 impl Holder {
-    /// The holder of `key`, who shows it only to nodes that `authority` (a certificate as PEM) vouches
-    /// for.
+    /// Creates credentials that send the token only to nodes with a certificate issued by
+    /// `authority` (a PEM CA certificate).
     ///
     /// # Errors
-    /// One of the two is none.
+    /// Fails if the token or the certificate is invalid.
     pub fn new(key: &str, authority: &str) -> Result<Self, Error> {
         let bearer = format!("Bearer {key}").parse::<MetadataValue<Ascii>>();
         let mut bearer = bearer.map_err(|_| Error::Identity { what: "key" })?;
@@ -241,20 +242,21 @@ impl Holder {
         Ok(Self { key: Some(bearer), client: keys::client_of(authority)? })
     }
 
-    /// One who shows nothing, and trusts only nodes that `authority` vouches for.
+    /// Creates credentials without a token that trust only nodes with a certificate issued by
+    /// `authority`.
     ///
     /// # Errors
-    /// It is no certificate.
+    /// Fails if the certificate is invalid.
     pub fn without_key(authority: &str) -> Result<Self, Error> {
         Ok(Self { key: None, client: keys::client_of(authority)? })
     }
 }
 
 impl Caller {
-    /// Somebody on the machine of a node, who calls through it the one at `address`.
+    /// Creates a local caller whose calls are forwarded to the node at `address`.
     ///
     /// # Errors
-    /// It is no address.
+    /// Fails if the address is not valid gRPC metadata.
     pub fn through(address: &str) -> Result<Self, Error> {
         let node = address.parse().map_err(|_| Error::Address { address: address.to_owned() })?;
         Ok(Self::Through(node))
@@ -267,7 +269,8 @@ impl Interceptor for Caller {
         match self {
             Caller::Node(identity) => {
                 metadata.insert(CONTROL_PLANE, identity.control_plane.clone());
-                // A node of an older version knows no more than the one from before.
+                // Send the oldest token, because a node of an older version knows only the previous
+                // secret.
                 let token = identity.read(|shown| shown.tokens.last().cloned());
                 token.and_then(|token| metadata.insert(TOKEN, token));
             }
@@ -281,7 +284,7 @@ impl Interceptor for Caller {
     }
 }
 
-/// Compares in a time that depends on the lengths only.
+/// Compares in constant time for inputs of equal length.
 fn equal(a: &[u8], b: &[u8]) -> bool {
     if a.len() != b.len() {
         return false;

@@ -1,12 +1,12 @@
-//! The certificates of nodes: made of what they share, so that there is nothing to hand out, to
-//! renew, or to lose.
+//! TLS certificates of nodes, derived from the shared secret so that nothing has to be distributed,
+//! renewed or backed up.
 //!
-//! Every node derives the key of the same authority from the shared secret, and signs a certificate
-//! of its own at each start. Between nodes dates do not count: a certificate that has ended, or a
-//! clock that is wrong, must never cost a lease.
+//! Every node derives the same CA key from the secret and issues itself a certificate at each
+//! start. Nodes ignore validity dates between each other: an expired certificate or a wrong clock
+//! must never cost a lease.
 //!
-//! While the secret is changed a node has two, and a certificate by each. Both sides of a greeting say
-//! which authorities they know, so that two nodes always find one that they have in common.
+//! During secret rotation a node has two secrets and a certificate for each. Both sides of a
+//! handshake list the CAs they trust, so two nodes always find one in common.
 
 use std::sync::Arc;
 
@@ -34,19 +34,19 @@ use rustls::{
 
 use crate::Error;
 
-/// The protocol that is spoken inside, as clients of other languages ask for it.
+/// ALPN name of HTTP/2, which gRPC clients in other languages require.
 pub(super) const H2: &[u8] = b"h2";
 
-/// What a client has to name that wants a node of the control plane, whatever its address is. The
-/// certificate of each has this name, and one of its own: see [`host_of`].
+/// Server name that a client requests to reach any node of the control plane, whatever its address.
+/// Every node certificate has this name and a node-specific one (see [`host_of`]).
 pub(super) const ANY_NODE: &str = "node.quorate.internal";
 
-/// Part of the first line of a server's certificate file. Change it with the extensions, so that stored certificates
-/// are issued again.
+/// Part of the first line of a server's certificate file. Change it whenever the extensions change,
+/// so that stored certificates are reissued.
 const PROFILE: &str = "profile 2";
 
-/// The name of a node as that of a host. A host's name ends with a letter or a digit, and a node's may
-/// not.
+/// Returns the DNS name of a node. A `0` is appended because a DNS label must end with a letter or
+/// digit, and a node name need not.
 fn host_of(node: &str) -> String {
     format!("{node}0.{ANY_NODE}")
 }
@@ -55,53 +55,54 @@ fn node_of(host: &str) -> Option<&str> {
     host.strip_suffix(ANY_NODE)?.strip_suffix("0.")
 }
 
-/// What the certificates of one secret are made of.
+/// Key material derived from one shared secret.
 #[derive(Clone, Copy)]
 pub struct Seed {
-    /// By which the secret is told from others.
+    /// ID of the secret.
     pub id: u64,
-    /// What the key of the authority is made of. It comes from the secret, and from nothing else.
+    /// Seed of the CA's private key. It depends only on the secret.
     pub key: [u8; 32],
 }
 
-/// What a node needs to show who it is, and to know others of its control plane.
+/// A node's certificates and trusted CAs, with the TLS configurations built from them.
 #[derive(Clone)]
 pub struct Keys(Arc<Known>);
 
 struct Known {
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
-    /// The wanted one first.
+    /// One CA per secret, with the preferred secret first.
     authorities: Vec<Authority>,
-    /// The certificate of the first, signed by the one before it, as PEM.
+    /// The first CA's certificate, cross-signed by the previous CA, as PEM.
     bridge: Option<String>,
 }
 
-/// What is made of one secret.
+/// The certificate authority derived from one secret.
 struct Authority {
     id: u64,
     certificate: Certificate,
     issuer: Issuer<'static, KeyPair>,
     params: CertificateParams,
-    /// It alone.
+    /// A trust store that contains only this CA.
     roots: RootCertStore,
 }
 
-/// Who is at the other end, as his certificate proves.
+/// A peer's identity, as verified from its certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Proven {
-    /// His node.
+    /// Node name.
     pub node: String,
-    /// The secret that he has.
+    /// ID of the peer's secret.
     pub secret: u64,
 }
 
 impl Keys {
-    /// Those of `node`. Of the seeds the one that is wanted comes first, and the one that is on its way
-    /// out last. `bridge` is the certificate that such a one has left, as PEM.
+    /// Issues the certificates of `node`. In `seeds`, the preferred secret comes first and the one
+    /// being retired last. `bridge` is the cross-signed PEM certificate saved from an earlier
+    /// rotation.
     ///
     /// # Errors
-    /// The names cannot stand in a certificate, or there is no seed.
+    /// Fails if a name is not valid in a certificate, or if `seeds` is empty.
     pub fn new(
         control_plane: &str,
         node: &str,
@@ -120,29 +121,31 @@ impl Keys {
         self.0.client.clone()
     }
 
-    /// The certificates of the authorities, as PEM: by them everybody else knows the nodes.
+    /// Returns the CA certificates as PEM, which clients use to verify nodes.
     pub fn authority(&self) -> String {
         self.0.authorities.iter().map(|authority| authority.certificate.pem()).collect()
     }
 
-    /// The certificate by which whoever knows the authority before knows the first one, as PEM.
+    /// Returns the cross-signed PEM certificate that lets clients of the previous CA trust the
+    /// current one.
     pub fn bridge(&self) -> Option<&str> {
         self.0.bridge.as_deref()
     }
 
-    /// Whether nodes with this secret are let in.
+    /// Checks whether nodes with this secret are accepted.
     pub(super) fn accepts(&self, secret: u64) -> bool {
         self.0.authorities.iter().any(|authority| authority.id == secret)
     }
 
-    /// Whether there is more than one secret.
+    /// Checks whether there is more than one secret.
     pub(super) fn change(&self) -> bool {
         self.0.authorities.len() > 1
     }
 
-    /// Who has shown this chain, which a greeting has accepted.
+    /// Identifies the peer from a chain that a handshake has accepted.
     pub(super) fn proven(&self, chain: &[CertificateDer<'_>]) -> Option<Proven> {
-        // What leads from a new secret to a former one is no proof of that.
+        // Ignore intermediates: a cross-signed certificate does not prove possession of the
+        // previous secret.
         let own = chain.first()?;
         let shown = ParsedCertificate::try_from(own).ok()?;
         let algorithms = provider().signature_verification_algorithms.all;
@@ -157,12 +160,12 @@ impl Keys {
         Some(Proven { node: node.unwrap_or_default().to_owned(), secret })
     }
 
-    /// A certificate for a server of this node that clients know by these names and addresses: with those
-    /// that lead from it to the authority, and with its key, both as PEM. The first line says what it was
-    /// made for, so that one of before can go on.
+    /// Issues a server certificate for these host names and addresses. Returns the chain and the
+    /// private key as PEM. The chain's first line records what it was issued for, so that a stored
+    /// certificate can be reused.
     ///
     /// # Errors
-    /// A name cannot stand in a certificate.
+    /// Fails if a name is reserved or not valid in a certificate.
     pub fn certificate_for(&self, names: &[String]) -> Result<(String, String), Error> {
         let make = || -> Result<(String, String), Failure> {
             let authority = self.0.authorities.first().ok_or("there is no secret")?;
@@ -234,14 +237,14 @@ fn make(
     let shown = Arc::new(Shown(shown));
 
     let callers = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
-    // People and programs show no certificate; what they may is judged for each call.
+    // API clients present no certificate. Their permissions are checked on each call.
     let callers = callers.allow_unauthenticated().build()?;
     let mut server = ServerConfig::builder_with_details(provider.clone(), Arc::new(NoDates))
         .with_protocol_versions(&[&TLS13])?
         .with_client_cert_verifier(callers)
         .with_cert_resolver(shown.clone());
     server.alpn_protocols = vec![H2.to_vec()];
-    // Connections between nodes are few and long: nothing is gained by shorter greetings.
+    // Connections between nodes are few and long-lived, so session resumption gains nothing.
     server.send_tls13_tickets = 0;
 
     let mut client = knows(roots, provider, false)?.with_client_cert_resolver(shown);
@@ -252,21 +255,21 @@ fn make(
 }
 
 impl Authority {
-    /// That of a control plane and a secret, the same on every node.
+    /// Derives the CA for a control plane and a secret. The result is the same on every node.
     fn new(control_plane: &str, seed: &Seed) -> Result<Self, Failure> {
-        // Every number below the order of the curve is a key, so those of 255 bits are.
+        // A private key must be below the order of the curve, which holds for any 255-bit number.
         let mut key = seed.key;
         key[0] &= 0x7f;
         let key = p256::SecretKey::from_slice(&key)?.to_pkcs8_der()?;
         let key = KeyPair::try_from(key.as_bytes())?;
         let mut params = named(control_plane, &[])?;
-        // Two of one control plane are told apart by their names.
+        // The secret's ID in the subject distinguishes the CAs of one control plane.
         let unit = DnType::OrganizationalUnitName;
         params.distinguished_name.push(unit, format!("{:016x}", seed.id));
-        // Between it and a node may stand the authority of the next secret.
+        // Allow one intermediate: the cross-signed CA of the next secret.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
-        // A self-signed certificate needs none.
+        // A self-signed certificate needs no authority key identifier.
         params.use_authority_key_identifier_extension = false;
         let certificate = params.self_signed(&key)?;
         let mut roots = RootCertStore::empty();
@@ -276,12 +279,12 @@ impl Authority {
     }
 }
 
-/// The certificates of a node, each with the name of its authority, the wanted one first.
+/// Selects among a node's certificates by CA name. The preferred one comes first.
 #[derive(Debug)]
 struct Shown(Vec<(DistinguishedName, Arc<CertifiedKey>)>);
 
 impl Shown {
-    /// The first whose authority the other side knows.
+    /// Returns the first certificate whose CA the peer trusts, or else the preferred one.
     fn known(&self, knows: impl Fn(&DistinguishedName) -> bool) -> Option<Arc<CertifiedKey>> {
         let known = self.0.iter().find(|(authority, _)| knows(authority));
         known.or(self.0.first()).map(|(_, certified)| certified.clone())
@@ -305,8 +308,8 @@ impl ResolvesClientCert for Shown {
     }
 }
 
-/// Begins the settings of a client that knows the nodes which `roots` vouch for, `bridged` also those
-/// that have a later secret.
+/// Starts a client configuration that trusts nodes certified by `roots`. With `bridged`, it also
+/// trusts nodes with a later secret through a cross-signed certificate.
 fn knows(
     roots: Arc<RootCertStore>,
     provider: Arc<CryptoProvider>,
@@ -314,7 +317,8 @@ fn knows(
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, rustls::Error> {
     let algorithms = provider.signature_verification_algorithms;
     let names = roots.subjects();
-    // A node takes P-384 wherever that is offered, which costs more than all the rest of a greeting.
+    // Offer only X25519. A node picks P-384 when offered, which costs more than all the rest of the
+    // handshake.
     let kx_groups = vec![ring::kx_group::X25519];
     let provider = Arc::new(CryptoProvider { kx_groups, ..Arc::unwrap_or_clone(provider) });
     Ok(ClientConfig::builder_with_details(provider, Arc::new(NoDates))
@@ -323,8 +327,8 @@ fn knows(
         .with_custom_certificate_verifier(Arc::new(OurNodes { roots, names, algorithms, bridged })))
 }
 
-/// The settings of somebody who knows the nodes by the certificates of their authority, as PEM, and has
-/// none himself.
+/// Builds the TLS configuration of a client that trusts these PEM CA certificates and has no
+/// certificate itself.
 pub(super) fn client_of(authority: &str) -> Result<Arc<ClientConfig>, Error> {
     let make = || -> Result<ClientConfig, Failure> {
         let mut roots = RootCertStore::empty();
@@ -341,7 +345,7 @@ pub(super) fn client_of(authority: &str) -> Result<Arc<ClientConfig>, Error> {
     make().map(Arc::new).map_err(|source| Error::Authority { source })
 }
 
-/// A certificate for `name` that does not end, and that holds for these hosts.
+/// Builds parameters for a non-expiring certificate with common name `name`, valid for `hosts`.
 fn named(name: &str, hosts: &[String]) -> Result<CertificateParams, rcgen::Error> {
     let mut params = CertificateParams::new(hosts)?;
     params.distinguished_name.push(DnType::OrganizationName, "Quorate");
@@ -353,17 +357,17 @@ fn named(name: &str, hosts: &[String]) -> Result<CertificateParams, rcgen::Error
     Ok(params)
 }
 
-/// Key exchange that withstands quantum computers would need another library, which takes minutes to
-/// compile; what nodes tell each other is worth nothing a day later.
+/// Returns the `ring` provider. Post-quantum key exchange would need another library that takes
+/// minutes to compile, and traffic between nodes has no value a day later.
 #[allow(deprecated)]
 pub(super) fn provider() -> CryptoProvider {
     ring::default_provider()
 }
 
-/// A moment at which every certificate between nodes holds.
+/// A fixed time at which every node certificate is valid.
 const MOMENT: UnixTime = UnixTime::since_unix_epoch(std::time::Duration::from_secs(1 << 30));
 
-/// The clock of connections between nodes: it stands still.
+/// A fixed clock for TLS between nodes, which disables expiry checks.
 #[derive(Debug)]
 struct NoDates;
 
@@ -373,22 +377,23 @@ impl TimeProvider for NoDates {
     }
 }
 
-/// Takes every node of the control plane for one, at whatever address it is: whoever has the secret
-/// could make a certificate for any.
+/// Accepts any node of the control plane at any address, because a holder of the secret could issue
+/// a certificate for any address anyway.
 #[derive(Debug)]
 struct OurNodes {
     roots: Arc<RootCertStore>,
     names: Vec<DistinguishedName>,
     algorithms: WebPkiSupportedAlgorithms,
-    /// Whether other certificates may lead to the roots.
+    /// Whether intermediate (cross-signed) certificates are accepted.
     bridged: bool,
 }
 
-/// Characters by which authorities of one control plane differ: they are the last of the name.
+/// Length of the secret's ID at the end of a CA's name. The CAs of one control plane differ only in
+/// this suffix.
 const ID_CHARS: usize = 16;
 
 impl OurNodes {
-    /// Whether it is a node of this control plane, whose secret is another.
+    /// Checks whether the certificate belongs to this control plane but to a different secret.
     fn has_other_secret(&self, certificate: &CertificateDer<'_>) -> bool {
         let Ok(read) = webpki::EndEntityCert::try_from(certificate) else { return false };
         let plane =
@@ -420,7 +425,8 @@ impl ServerCertVerifier for OurNodes {
             }
             Err(error) => Err(error),
             Ok(()) => {
-                // The same authority signs the certificates of PostgreSQL and the proxy, whose keys other users can read.
+                // Check the name too: this CA also signs the certificates of PostgreSQL and the
+                // proxy, whose keys other users can read.
                 let name = ServerName::try_from(ANY_NODE)
                     .map_err(|_| CertificateError::NotValidForName)?;
                 verify_server_name(&shown, &name).map(|()| ServerCertVerified::assertion())
@@ -434,7 +440,7 @@ impl ServerCertVerifier for OurNodes {
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        // Not offered.
+        // TLS 1.2 is not offered.
         Err(rustls::PeerIncompatible::Tls12NotOffered.into())
     }
 
@@ -456,7 +462,7 @@ impl ServerCertVerifier for OurNodes {
     }
 }
 
-/// Why the other side is no node of this control plane, where its certificate says so.
+/// Returns why the peer is not a node of this control plane, if the error is about its certificate.
 pub(super) fn stranger(error: &rustls::Error) -> Option<&'static str> {
     let rustls::Error::InvalidCertificate(why) = error else { return None };
     Some(match why {
@@ -475,7 +481,7 @@ mod tests {
     const OLD: Seed = Seed { id: 1, key: [1; 32] };
     const NEW: Seed = Seed { id: 2, key: [2; 32] };
 
-    /// Verifies the chain of a server as clients do that enforce RFC 5280.
+    /// Verifies a server's chain like a client that enforces RFC 5280.
     fn verify_strictly(server: &Keys, authority: &str) {
         let (chain, _) = server.certificate_for(&["db.example.org".to_owned()]).unwrap();
         let script = r#"printf %s "$CHAIN" | openssl verify -x509_strict -purpose sslserver \
@@ -490,7 +496,7 @@ mod tests {
     fn strict_verifiers_accept_the_certificates_of_servers() {
         let keys = |seeds: &[Seed]| Keys::new("plane", "n1", seeds, None).unwrap();
         verify_strictly(&keys(&[OLD]), &keys(&[OLD]).authority());
-        // While the secret changes, clients know either authority.
+        // During secret rotation, clients may trust either CA.
         verify_strictly(&keys(&[NEW, OLD]), &keys(&[OLD]).authority());
         verify_strictly(&keys(&[NEW, OLD]), &keys(&[NEW]).authority());
     }

@@ -1,4 +1,4 @@
-//! Whether a machine takes connections.
+//! Probes whether a host accepts TCP connections.
 
 use std::io;
 use std::time::Duration;
@@ -7,20 +7,21 @@ use tokio::net::TcpStream;
 
 use quorate_host::resolver;
 
-/// Connects to `address`, and hangs up. The kernel answers that, whatever the processes of the machine do.
+/// Connects to `address` and disconnects. The host's kernel responds, whatever its processes are
+/// doing.
 ///
 /// # Errors
-/// `ConnectionRefused`: nobody listens there. `TimedOut`: nothing came back within `deadline`. Everything else
-/// says nothing of that machine.
+/// `ConnectionRefused` means that nothing listens on the port. `TimedOut` means no response within
+/// `deadline`. Any other error says nothing about the host.
 pub async fn knock(address: &str, deadline: Duration) -> io::Result<()> {
-    // A resolver that hangs is not that machine's fault.
+    // A DNS timeout says nothing about the host.
     let unknown = |_| io::Error::other("its name was not resolved in time");
     let all =
         tokio::time::timeout(deadline, resolver::sockets(address)).await.map_err(unknown)??;
     let connected = tokio::time::timeout(deadline, TcpStream::connect(all.as_slice())).await;
     match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
         Ok(_) => Ok(()),
-        // Its neighbours find it no more.
+        // Its neighbors on the network can no longer reach the host.
         Err(error) if error.kind() == io::ErrorKind::HostUnreachable => {
             Err(io::ErrorKind::TimedOut.into())
         }
@@ -46,7 +47,8 @@ mod tests {
 
     #[tokio::test]
     async fn who_does_not_take_connections_is_silent() {
-        // The queue of a listener that takes none: the kernel leaves further greetings unanswered.
+        // Fill the backlog of a listener that never accepts, so that the kernel ignores further
+        // SYNs.
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let listener = socket.listen(1).unwrap();

@@ -1,19 +1,19 @@
-//! Which secret the other nodes have, as each has proven in a greeting.
+//! Tracks which shared secret each peer has proven in a TLS handshake.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use crate::keys::Proven;
 
-/// Most nodes that are remembered: more than a control plane has.
+/// Maximum number of tracked nodes, which is more than any control plane has.
 const NODES_MAX: usize = 4096;
 
-/// The secret that each other node has shown last.
+/// The ID of the secret that each peer last presented.
 #[derive(Debug, Default)]
 pub struct Met(Mutex<BTreeMap<String, u64>>);
 
 impl Met {
-    /// Whether the node of this name has shown this secret last.
+    /// Checks whether `node` last presented this secret.
     pub fn has(&self, node: &str, secret: u64) -> bool {
         let met = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         met.get(node) == Some(&secret)

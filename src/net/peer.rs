@@ -1,35 +1,35 @@
-//! What a call tells of its caller: by the connection that it comes over, and by what it shows.
+//! Information about the caller of an RPC, from its connection and its metadata.
 
 use std::net::SocketAddr;
 
-/// Metadata key: what the holder of a key shows, after the word `Bearer`.
+/// Metadata key for the API token, sent as `Bearer TOKEN`.
 pub const KEY: &str = "authorization";
-/// Metadata key: the address of the node that a call through another one is for.
+/// Metadata key for the address of the node to which a call should be forwarded.
 pub const FOR_NODE: &str = "quorate-for-node";
 
-/// Who is at the other end of a connection, as far as the connection itself tells. Every call that a
-/// node answers carries this among its extensions.
+/// The peer of a connection, as far as the transport identifies it. Every incoming request has this
+/// in its extensions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Peer {
-    /// From where; `None` on this machine, through a socket.
+    /// The peer's address. `None` for a Unix socket.
     pub address: Option<SocketAddr>,
-    /// By which way.
     pub way: Way,
 }
 
-/// By which way somebody came.
+/// The transport that a peer connected through.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Way {
-    /// In clear text: everybody on the way can read along, and change what is sent.
+    /// Plaintext TCP, which can be read and modified in transit.
     Plain,
-    /// Encrypted.
+    /// TLS.
     Encrypted {
-        /// The secret by which the other side has shown that it is a node of this control plane.
+        /// ID of the secret with which the peer authenticated as a node of this control plane, if
+        /// it did.
         node: Option<u64>,
     },
-    /// Through the socket of this machine, which only root and the user of the daemon may open.
+    /// The local Unix socket, which only root and the daemon's user may open.
     Socket {
-        /// The number of the user, by the kernel's word.
+        /// The peer's user ID, as reported by the kernel.
         user: u32,
     },
 }

@@ -1,11 +1,11 @@
-//! Where a service is that comes and goes, behind a server that stays.
+//! A slot for a gRPC service that can be replaced while the server keeps running.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tonic::Status;
 
-/// The place of a service that a controller has while it takes part in the Raft group: a store that
-/// has failed is opened anew, and its services with it. Clones share the place.
+/// Holds a service that exists only while the controller participates in the Raft group. A failed
+/// store is reopened, and its services are replaced with it. Clones share the slot.
 pub struct Place<S>(Arc<Mutex<Option<S>>>);
 
 impl<S> Clone for Place<S> {
@@ -15,7 +15,7 @@ impl<S> Clone for Place<S> {
 }
 
 impl<S> Default for Place<S> {
-    /// Nobody answers yet.
+    /// Creates an empty slot.
     fn default() -> Self {
         Self(Arc::default())
     }
@@ -28,15 +28,15 @@ impl<S> From<S> for Place<S> {
 }
 
 impl<S: Clone> Place<S> {
-    /// From now on this service answers, or none.
+    /// Installs or removes the service.
     pub fn set(&self, service: Option<S>) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = service;
     }
 
-    /// The service that answers now.
+    /// Returns the current service.
     ///
     /// # Errors
-    /// What a caller is told where there is none.
+    /// Returns `Unavailable` if the slot is empty.
     pub fn get(&self) -> Result<S, Status> {
         let service = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
         service.ok_or_else(|| Status::unavailable("this controller takes no part now"))

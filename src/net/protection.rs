@@ -1,44 +1,44 @@
-//! Whether plain connections between nodes are still allowed, and who has them.
+//! Holds whether TLS is required between nodes, and tracks the peers that still use plaintext.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Most others that are remembered for plain connections: more than a control plane has nodes.
+/// Maximum number of tracked plaintext peers, which is more than a control plane has nodes.
 const PLAIN_MAX: usize = 256;
 
-/// What a node knows of the encryption between nodes. It encrypts with everybody who can, whatever
-/// stands here.
+/// A node's TLS policy toward other nodes. Regardless of it, the node uses TLS with every peer that
+/// supports it.
 #[derive(Debug, Default)]
 pub struct Protection {
     required: AtomicBool,
-    /// Others that this node spoke with in clear text.
+    /// Peers with which this node has used plaintext.
     plain: Mutex<BTreeMap<String, Plain>>,
 }
 
 #[derive(Debug)]
 struct Plain {
-    /// Connections of this node to them that stand.
+    /// Number of open connections from this node to the peer.
     open: usize,
-    /// When they were last heard, or a connection to them ended.
+    /// Time of the peer's last call, or of the last change in `open`.
     at: Instant,
 }
 
 impl Protection {
-    /// From now on nothing is said between nodes in clear text, or it may be again. Connections that
-    /// stand are judged at their next call.
+    /// Sets whether TLS is required between nodes. Existing connections are checked at their next
+    /// call.
     pub fn require(&self, required: bool) {
         self.required.store(required, Ordering::Relaxed);
     }
 
-    /// Whether nothing is said between nodes in clear text.
+    /// Checks whether TLS is required between nodes.
     pub fn is_required(&self) -> bool {
         self.required.load(Ordering::Relaxed)
     }
 
-    /// Who this node spoke with in clear text within this time: `host:port` where it dialled, else the
-    /// IP address.
+    /// Returns the peers that used plaintext within `time`: `host:port` for outgoing connections,
+    /// and the IP address for incoming ones.
     pub fn plain_within(&self, time: Duration) -> Vec<String> {
         let mut plain = self.lock();
         plain.retain(|_, known| known.open > 0 || known.at.elapsed() < time);
@@ -59,19 +59,19 @@ impl Protection {
         }
     }
 
-    /// Somebody who dialled this node has made a call in clear text.
+    /// Records an incoming plaintext call.
     pub(super) fn note_call(&self, who: &str) {
         self.note(who, |open| open);
     }
 
-    /// A plain connection to `who` stands until the answer is dropped.
+    /// Records an outgoing plaintext connection until the returned guard is dropped.
     pub(super) fn connected(self: &Arc<Self>, who: &str) -> PlainConnection {
         self.note(who, |open| open + 1);
         PlainConnection { protection: self.clone(), who: who.to_owned() }
     }
 }
 
-/// A connection in clear text that stands.
+/// Guard that counts an open plaintext connection.
 pub(super) struct PlainConnection {
     protection: Arc<Protection>,
     who: String,

@@ -1,4 +1,4 @@
-//! The port that a node listens on, and the server behind it.
+//! The node's listeners and its gRPC server.
 
 use std::convert::Infallible;
 use std::future::{Ready, ready};
@@ -24,27 +24,28 @@ use tonic::transport::server::Connected as _;
 use crate::accept::Incoming;
 use crate::{Error, Identity, Peer};
 
-/// So many calls of one connection may have been given up by their caller before they were looked
-/// at; at one more the connection is closed. A node that stood still finds that many, of peers that
-/// asked again and again: to lose their connections as well would cost it the next renewals.
+/// Maximum number of calls on one connection that the client may reset before the server has
+/// accepted them. Beyond it the connection is closed. A node that was stalled finds this many from
+/// peers that kept retrying, and losing those connections would also cost it the next lease
+/// renewals.
 const GIVEN_UP_MAX: usize = 4096;
 
-/// After so long a silent caller is probed, and after as long again forgotten. That only frees memory, and thousands of
-/// agents keep connections to controllers that do not lead.
+/// HTTP/2 keepalive interval and timeout for idle clients. It is long because closing them only
+/// frees memory, and thousands of agents keep connections to controllers that are not the leader.
 const PROBE: Duration = Duration::from_secs(20);
 
-/// A port that is listened on.
+/// A bound TCP listener.
 pub struct Listener {
-    /// The address, with the port that the system chose where 0 was asked for.
+    /// The local address, including the assigned port if port 0 was requested.
     pub address: SocketAddr,
     listener: TcpListener,
 }
 
 impl Listener {
-    /// One that listens already.
+    /// Wraps an existing listener.
     ///
     /// # Errors
-    /// It is no socket that listens.
+    /// Fails if it is not a usable socket.
     pub fn of(listener: std::net::TcpListener) -> io::Result<Self> {
         listener.set_nonblocking(true)?;
         let listener = TcpListener::from_std(listener)?;
@@ -58,11 +59,11 @@ impl AsFd for Listener {
     }
 }
 
-/// Listens on the socket at `path`, which only root and the user of this process may open. One that a
-/// process of before has left is replaced.
+/// Listens on a Unix socket at `path`, which only root and this process's user may open. Replaces a
+/// stale socket.
 ///
 /// # Errors
-/// It cannot be made.
+/// Fails if the socket cannot be created.
 pub fn bind_socket(path: &Path) -> std::io::Result<UnixListener> {
     match std::fs::remove_file(path) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(e),
@@ -76,15 +77,14 @@ pub fn bind_socket(path: &Path) -> std::io::Result<UnixListener> {
 /// Listens on `address` (`host:port`). The error names the address.
 pub async fn bind(address: &str) -> Result<Listener, Error> {
     let error = |source| Error::Bind { address: address.to_owned(), source };
-    // A name of this host is known where the resolver is away.
+    // Resolve through the DNS cache, so that binding works during a DNS outage.
     let all = resolver::sockets(address).await.map_err(error)?;
     let listener = TcpListener::bind(all.as_slice()).await.map_err(error)?;
     let local = listener.local_addr().map_err(error)?;
     Ok(Listener { address: local, listener })
 }
 
-/// The connections that come in and speak HTTP/1.1, encrypted or not, as they like. Each with who is at
-/// its other end.
+/// Returns the incoming HTTP/1.1 connections, TLS or plaintext, each with its peer.
 pub fn http_connections(
     listener: Listener,
     identity: Identity,
@@ -93,11 +93,11 @@ pub fn http_connections(
         .map_ok(|connection| (connection.connect_info(), connection))
 }
 
-/// Serves these services until `over`, and then until the last connection is closed. Those that nodes
-/// have for each other are for who shows `identity` only.
+/// Serves gRPC until `over` completes and the last connection has closed. Internal services require
+/// the credentials of `identity`.
 ///
 /// # Errors
-/// The server ended by itself.
+/// Fails if the server stops unexpectedly.
 pub async fn serve(
     listener: Listener,
     services: Routes,
@@ -108,10 +108,10 @@ pub async fn serve(
     answer(incoming, services, identity, over).await
 }
 
-/// The same for callers on this machine. What nodes have for each other is not for them.
+/// Like `serve`, for local clients on a Unix socket. They cannot use the internal services.
 ///
 /// # Errors
-/// The server ended by itself.
+/// Fails if the server stops unexpectedly.
 pub async fn serve_socket(
     listener: UnixListener,
     services: Routes,
@@ -136,7 +136,7 @@ async fn answer(
         .await
 }
 
-/// What every call passes before it reaches its service.
+/// Authorizes every call before passing it to its service.
 #[derive(Clone)]
 struct Door {
     identity: Identity,

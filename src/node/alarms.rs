@@ -1,27 +1,27 @@
-//! What is wrong with the node itself. Its members report it, since operators look at them.
+//! Alarms about the node itself. They are reported through its members, because that is where
+//! operators look.
 
 use std::sync::Arc;
 
 use quorate_domain::alarm::{Alarm, AlarmCode};
 use quorate_host::watch;
 
-/// Alarms of the node, from several places. Clones share them.
+/// The node's alarms, set by several tasks. Clones share them.
 #[derive(Debug, Clone)]
 pub(super) struct NodeAlarms(Arc<watch::Sender<Vec<Alarm>>>);
 
 impl NodeAlarms {
-    /// None yet.
     pub(super) fn new() -> (Self, watch::Receiver<Vec<Alarm>>) {
         let (sender, receiver) = watch::channel(Vec::new());
         (Self(Arc::new(sender)), receiver)
     }
 
-    /// Makes this the only alarm of its kind about `subject`, or none.
+    /// Sets or clears the alarm with this code and `subject`.
     pub(super) fn set_about(&self, code: AlarmCode, subject: &str, wanted: Option<Alarm>) {
         self.change(|alarm| alarm.key() == (code, subject), wanted);
     }
 
-    /// Makes the alarms of these kinds be exactly `wanted`.
+    /// Replaces all alarms that have one of these codes with `wanted`.
     pub(super) fn set(&self, codes: &[AlarmCode], wanted: Vec<Alarm>) {
         self.change(|alarm| codes.contains(&alarm.code), wanted);
     }

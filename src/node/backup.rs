@@ -1,4 +1,4 @@
-//! The process that looks after the backups of this node's members.
+//! Supervises the backup process for this node's members.
 
 use quorate_backup::daemon::signals::DRAIN_TIMEOUT;
 use quorate_backup::daemon::trial;
@@ -27,7 +27,8 @@ impl Process {
     }
 }
 
-/// Keeps it running where the node has somewhere to write to. Where it has not, no log is kept for that any more.
+/// Keeps the backup process running if a repository is configured. Otherwise removes its status
+/// files, so that WAL is no longer retained for backups.
 async fn look_after(config: Config, stopping: quorate_host::watch::Receiver<bool>) {
     if config.members.is_empty() {
         return;

@@ -1,4 +1,4 @@
-//! The operator's own certificate: read anew while the node runs.
+//! Reloads the operator-provided TLS certificate while the node runs.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,21 +12,21 @@ use tracing::{info, warn};
 
 use crate::alarms::NodeAlarms;
 
-/// How often its files are looked at.
+/// Interval between checks of the certificate files.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
-/// So long before its end it is said that it ends.
+/// How long before expiry an alarm is raised.
 const WARN_BEFORE: Duration = Duration::from_secs(14 * 86_400);
-/// What the alarm is about.
+/// Subject of the alarm.
 const SUBJECT: &str = "tls.cert";
 
-/// Follows the files until the node ends. One that cannot be used changes nothing: what was shown before
-/// is shown on.
+/// Polls the certificate files until the node exits. If they are unusable, the previous certificate
+/// stays in use.
 pub(super) async fn follow(tls: Tls, host: String, identity: Identity, alarms: NodeAlarms) {
     let tls = Arc::new(tls);
     let mut shown = None;
     loop {
         let (files, at) = (tls.clone(), host.clone());
-        // A disk that hangs is waited for here, beside everything else.
+        // Read on a blocking thread, so that a hung disk delays nothing else.
         let looked = tokio::task::spawn_blocking(move || look(&files, &at)).await;
         let problem = match looked {
             Ok(Ok((texts, own))) => {
@@ -57,7 +57,7 @@ fn now() -> Duration {
     Duration::from_millis(BootClock.wall().0)
 }
 
-/// The texts of both files.
+/// Contents of the certificate file and the key file.
 type Texts = (String, String);
 
 fn look(tls: &Tls, host: &str) -> Result<(Texts, OwnCertificate), Problem> {

@@ -1,5 +1,5 @@
-//! Processes of the node besides the daemon: neither a flood of clients nor a want of memory in one of them touches a
-//! lease. Each is started again when it ends.
+//! Supervises the node's child processes and restarts them when they exit. They run outside the
+//! daemon, so that a flood of clients or memory exhaustion in one of them cannot affect a lease.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -11,13 +11,13 @@ use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
 use tracing::{error, warn};
 
-/// Pause before it is started again; it doubles with every end that comes soon.
+/// Initial delay before a restart. It doubles after each early exit.
 pub(super) const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// After this time it counts as having worked.
+/// A child that has run this long resets the backoff.
 const WORKED: Duration = Duration::from_secs(60);
 
-/// Keeps `hanode TASK --config CONFIG` running until everything on this node is to stop.
+/// Keeps `hanode TASK --config CONFIG` running until the whole node is stopped.
 pub(super) async fn keep(
     task: &str,
     config: &Path,
@@ -35,7 +35,7 @@ pub(super) async fn keep(
         let ended = match start(&program, task, config) {
             Ok(mut child) => tokio::select! {
                 ended = child.wait() => ended.map(|status| status.to_string()),
-                // Without anybody who could ask for it nothing is to stop.
+                // A closed channel is not a request to stop.
                 Ok(_) = stopping.wait_for(|stop| *stop) => return end(child).await,
             },
             Err(error) => Err(error),
@@ -56,13 +56,13 @@ pub(super) async fn keep(
 fn start(program: &Path, task: &str, config: &Path) -> std::io::Result<Child> {
     let mut command = Command::new(program);
     command.args([task, "--config"]).arg(config);
-    // A signal from a terminal is the daemon's, and so is its priority.
-    // SAFETY: it is one system call.
+    // The child must not share the daemon's terminal signals or its priority.
+    // SAFETY: the closure makes a single system call.
     unsafe { command.pre_exec(quorate_host::priority::leave_session) };
     command.stdin(Stdio::null()).spawn()
 }
 
-/// Whoever it serves is told that it ends.
+/// Sends SIGINT, so that the child can notify its clients, and waits for it to exit.
 async fn end(mut child: Child) {
     if let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) {
         let _ = kill(Pid::from_raw(pid), Signal::SIGINT);

@@ -1,8 +1,8 @@
-//! The controller of a node: its part in the Raft group, and its disk.
+//! Runs the node's controller: its participation in the Raft group and the monitoring of its disk.
 //!
-//! Trouble of the control plane is not trouble of the data: where the store fails, the controller
-//! takes no part any more, at once, and what was built on the store is taken down. The server and
-//! the agent go on, and the store is opened anew until that succeeds.
+//! A control plane failure must not affect the databases. If the Raft store fails, the controller
+//! stops participating immediately and everything that uses the store is shut down. The gRPC server
+//! and the agent keep running, and the store is reopened until that succeeds.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -32,54 +32,54 @@ use crate::server::Fronts;
 use crate::view::Part;
 use crate::{Error, Raft, dial_options, ended};
 
-/// How long is waited at first and at most until the store is opened anew.
+/// Minimum and maximum delay before reopening the store.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(15);
-/// After how long a part that was taken counts as a success.
+/// A controller that has run this long resets the backoff.
 const STEADY: Duration = Duration::from_secs(60);
-/// For how long a part has to be taken until the alarm about it ends: a failure that is mended at
-/// once is to be seen all the same.
+/// How long the controller must run before its alarm is cleared, so that even a brief failure is
+/// visible.
 const SETTLE: Duration = Duration::from_secs(5);
-/// How long everything that was built on a store may take to let go of it.
+/// Timeout for all users of a failed store to release it.
 const LET_GO: Duration = Duration::from_secs(20);
 const LET_GO_POLL: Duration = Duration::from_millis(20);
-/// How often the disk is looked at, with room and without.
+/// Interval between disk space checks, normally and while space is low.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 const LOOK_EVERY_SHORT: Duration = Duration::from_secs(1);
-/// How long a look may take before the disk is said to hang.
+/// A disk space check that takes longer than this indicates a hung disk.
 const LOOK: Duration = Duration::from_secs(5);
 
 const MIB: u64 = 1 << 20;
 
-/// Why no part is taken where nothing has failed.
+/// Message for callers while the controller is not participating but nothing has failed.
 pub(super) const WAITS: &str =
     "this controller takes no part now: it waits for the others, or for its disk";
 
-/// What a controller is made of.
+/// Configuration and dependencies of the node's controller.
 pub(super) struct Controller {
     pub(super) node_id: u64,
     pub(super) config: Config,
     pub(super) identity: Identity,
     pub(super) clock: Arc<BootClock>,
     pub(super) alarms: NodeAlarms,
-    /// Where it answers.
+    /// Slots through which the controller's services are served.
     pub(super) fronts: Fronts,
     pub(super) shutting_down: watch::Receiver<bool>,
     pub(super) keeper: Keeper,
-    /// What proxies have told this node.
+    /// Reports that this node has received from proxies.
     pub(super) proxies: Arc<Proxies>,
 }
 
-/// How a part in the group ended.
+/// How a period of participation in the Raft group ended.
 enum End {
-    /// In order, with the node.
+    /// The node shut down cleanly.
     InOrder,
-    /// By a failure. `let_go` tells whether the store is closed, so that it can be opened anew.
+    /// The controller failed. `let_go` is true if the store is closed and can be reopened.
     Failed { error: Error, let_go: bool },
 }
 
 impl Controller {
-    /// Runs until the node ends, or until the controller fails for a reason that does not pass.
+    /// Runs until the node shuts down or the controller fails permanently.
     pub(super) async fn run(self) -> Result<(), Error> {
         let dir = self.config.node.data_dir.join("raft");
         let disk = Disk::new(&dir);
@@ -100,7 +100,7 @@ impl Controller {
             let alone = !self.config.has_role(Role::Agent);
             let bare = alone || self.config.members.is_empty();
             if (error.is_for_good() && !alone) || (error.is_removal() && !bare) {
-                // The agent goes on for good: it obeys whoever leads the control plane now.
+                // The agent keeps running and follows the control plane's current leader.
                 error!(%error, "this node's controller never takes part again");
                 self.say_down(&error, "it never takes part again");
                 self.ended().await;
@@ -114,7 +114,7 @@ impl Controller {
             error!(%error, "this node's controller takes no part: its store will be opened anew");
             self.say_down(&error, "it is tried again");
             let disk = disk.clone();
-            // The store may have failed for want of room.
+            // The store may have failed because the disk is full.
             let spend = spawn_blocking(move || match disk.look_and_spend() {
                 Ok(store) if store.level() == Level::Critical => disk.spend(),
                 _ => false,
@@ -134,7 +134,7 @@ impl Controller {
         }
     }
 
-    /// Returns once the node is to end.
+    /// Completes when the node starts shutting down.
     fn ended(&self) -> impl Future<Output = ()> + use<> {
         ended(self.shutting_down.clone())
     }
@@ -147,7 +147,8 @@ impl Controller {
         self.alarms.set(&[AlarmCode::ControllerDown], vec![alarm]);
     }
 
-    /// Opens the store, takes part until that ends, and lets go of everything.
+    /// Opens the store, participates in the Raft group until shutdown or failure, and then releases
+    /// everything.
     async fn take_part(&self, dir: &Path) -> End {
         let opened = tokio::select! {
             biased;
@@ -156,7 +157,7 @@ impl Controller {
         };
         let engine = match opened {
             Ok(engine) => engine,
-            // Where it hangs in the kernel, no second attempt is begun.
+            // If the open hangs in the kernel, it never gets here, so no second attempt starts.
             Err(error) => return End::Failed { error, let_go: true },
         };
         let mut tasks = Vec::new();
@@ -193,7 +194,7 @@ impl Controller {
             }
             raft.shutdown().await;
         }
-        // Whoever has the store open has to let go of it.
+        // Drop everything that holds the store open.
         self.fronts.peers.set(None);
         self.fronts.agents.set(None);
         self.fronts.take(Err(WAITS.to_owned()));
@@ -227,8 +228,9 @@ impl Controller {
         let learned = known(config).into_iter();
         let learned: BTreeMap<u64, Peer> =
             learned.map(|c| (c.id, Peer { name: c.name, address: c.address })).collect();
-        // Where others than those of the file were heard of there is a group, which may have lost
-        // any of the file's: with an empty store it is looked for, and never founded anew.
+        // Discovered controllers that are not in the configuration file prove that a group exists,
+        // and any of the configured ones may have left it. With an empty store, join that group and
+        // never bootstrap a new one.
         let grown = learned.keys().any(|id| !members.contains_key(id));
         let mut options = quorate_raft::Options::new(self.node_id, members, &config.control_plane);
         options.learned = learned;
@@ -241,7 +243,7 @@ impl Controller {
         let starting =
             quorate_raft::open::<BootRuntime, _>(options, engine.clone(), peers, clock.clone())
                 .await?;
-        // The peers have to reach this node before it can take part.
+        // Peers must be able to reach this node before it can participate.
         fronts.peers.set(Some(starting.service()));
         let raft = starting.start().await?;
         let memory = Arc::new(Memory::default());
@@ -268,7 +270,7 @@ impl Controller {
         Ok(raft)
     }
 
-    /// Watches the room on the store's disk until the node ends.
+    /// Monitors the free space on the store's disk until the node shuts down.
     fn watch(&self, disk: Disk) -> impl Future<Output = ()> + Send + 'static {
         let alarms = self.alarms.clone();
         let neighbours: Vec<_> = self.config.members.iter().map(|m| m.data_dir.clone()).collect();
@@ -277,8 +279,8 @@ impl Controller {
             loop {
                 let (own, neighbours) = (disk.clone(), neighbours.clone());
                 let mut look = spawn_blocking(move || {
-                    // PostgreSQL would take the room of the reserve before the store does: there
-                    // it is spent only once the store has failed.
+                    // On a disk shared with PostgreSQL, PostgreSQL would consume the released
+                    // reserve first. So release it only after the store has failed.
                     let shared = neighbours.iter().any(|dir| own.shares_with(dir));
                     let store = if shared { own.look() } else { own.look_and_spend() };
                     store.map(|store| (store, shared))
@@ -295,7 +297,7 @@ impl Controller {
                 let short = alarm.is_some();
                 let code = alarm.as_ref().map(|a| a.code);
                 if code != known {
-                    // A node without a member has nobody else to tell it.
+                    // Log it too, because a node without members has no other way to report alarms.
                     match &alarm {
                         Some(alarm) => warn!(alarm = alarm.code.name(), text = %alarm.text, "room"),
                         None => info!(dir = %disk.dir().display(), "the Raft store has room again"),
@@ -310,8 +312,8 @@ impl Controller {
     }
 }
 
-/// The alarm about the store's disk. Where it is a member's disk as well, that member's own alarm
-/// comes first.
+/// Builds the disk space alarm for the store. On a disk shared with a member, low space is left to
+/// that member's own alarm.
 fn alarm(dir: &Path, store: &StoreSpace, shared: bool) -> Option<Alarm> {
     let (free, total) = (store.space.free_bytes / MIB, store.space.total_bytes / MIB);
     let (code, what) = match store.level() {
@@ -333,7 +335,7 @@ fn alarm(dir: &Path, store: &StoreSpace, shared: bool) -> Option<Alarm> {
     Some(Alarm::about(code, dir.display().to_string(), text))
 }
 
-/// Opens the store where waiting for its disk holds up nothing.
+/// Opens the store on a blocking thread, so that a slow disk delays nothing else.
 async fn open_store(dir: &Path) -> Result<Arc<KvRocks>, Error> {
     let own = dir.to_owned();
     let opened = spawn_blocking(move || {
@@ -342,7 +344,7 @@ async fn open_store(dir: &Path) -> Result<Arc<KvRocks>, Error> {
             .mode(0o700)
             .create(&own)
             .map_err(|source| Error::Path { path: own.clone(), source })?;
-        // Before the store: its room is there from the beginning.
+        // Create the reserve before the store, so that it exists from the start.
         if let Err(error) = Disk::new(&own).look() {
             warn!(%error, "no reserve is kept for the Raft store");
         }
@@ -351,8 +353,8 @@ async fn open_store(dir: &Path) -> Result<Arc<KvRocks>, Error> {
     opened.await.unwrap_or(Err(Error::Core(quorate_raft::FatalReason::Panicked)))
 }
 
-/// Closes a store that has failed, once nobody else holds it. Opened a second time while it is
-/// still held it would refuse itself.
+/// Closes a failed store once all other references are dropped. Returns false on timeout. The store
+/// cannot be reopened while it is still open.
 async fn close(engine: Arc<KvRocks>) -> bool {
     let alone = async {
         while Arc::strong_count(&engine) > 1 {
@@ -363,8 +365,8 @@ async fn close(engine: Arc<KvRocks>) -> bool {
         error!(holders = Arc::strong_count(&engine) - 1, "the failed Raft store is not let go of");
         return false;
     }
-    // It waits for its writer, and that for the disk: for as long as it takes, since the store can be
-    // opened once the disk is back and not before. Nothing else waits for this.
+    // Dropping the store waits for its writer, which waits for the disk. There is no timeout: the
+    // store cannot be reopened until the disk is back, and nothing else waits for this.
     let mut closing = spawn_blocking(move || drop(engine));
     while tokio::time::timeout(LET_GO, &mut closing).await.is_err() {
         warn!("the failed Raft store waits for its disk");

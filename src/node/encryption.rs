@@ -1,4 +1,4 @@
-//! Encryption between nodes: required as soon as nobody needs plain connections, and remembered.
+//! Makes TLS between nodes mandatory once no peer needs plaintext, and persists that setting.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,24 +16,25 @@ use tracing::{info, warn};
 use crate::Raft;
 use crate::view::Taken;
 
-/// Whoever was spoken with in clear text within this time may need it.
+/// A peer that used plaintext within this time may still need it.
 pub(super) const PLAIN_WITHIN: Duration = Duration::from_secs(600);
-/// How long a leader listens before it takes silence for an answer: nodes call every second.
+/// How long a new leader observes traffic before concluding that no peer uses plaintext. Nodes call
+/// every second.
 const LISTEN: Duration = Duration::from_secs(10);
-/// How often it looks.
+/// Interval between the leader's checks.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// How long the command may take.
+/// Timeout for the Raft proposal.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(3);
-/// The file in the data directory of a node that is there while encryption is required: a restart must
-/// not fall back to clear text until it hears of the others again.
+/// Marker file in the node's data directory that exists while TLS is required. It keeps a restarted
+/// node from falling back to plaintext before it has received the replicated state.
 const FILE: &str = "encryption-required";
 
-/// What was remembered before this start.
+/// Checks whether TLS was required before this start.
 pub(super) fn remembered(data_dir: &std::path::Path) -> bool {
     data_dir.join(FILE).exists()
 }
 
-/// Has the node obey what is agreed on, and remember it.
+/// Applies the replicated encryption setting to this node and persists it.
 pub(super) async fn obey(
     mut view: Receiver<Arc<View>>,
     protection: Arc<Protection>,
@@ -69,8 +70,8 @@ async fn remember(file: PathBuf, required: bool) {
     }
 }
 
-/// While this node leads, requires encryption once nobody needs plain connections, unless the operator
-/// has said how it is to be.
+/// On the leader, proposes to require TLS once no peer needs plaintext, unless the operator has set
+/// the mode explicitly.
 pub(super) async fn require(
     part: Receiver<Taken>,
     view: Receiver<Arc<View>>,

@@ -1,4 +1,5 @@
-//! Health checks and metrics of the node: the ports, and what the server is told.
+//! Starts the node's HTTP listeners, and builds the snapshots that health checks and metrics are
+//! served from.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -27,32 +28,33 @@ use crate::alarms::NodeAlarms;
 use crate::isolation::{self, Primaries};
 use crate::page::Pages;
 
-/// Pause before a port that could not be had is tried again.
+/// Delay before retrying a port that could not be bound.
 const BIND_AGAIN: Duration = Duration::from_secs(5);
 
-/// One address, and what is asked for there.
+/// One HTTP listen address and its configuration.
 struct Door {
     listen: SocketAddr,
     port: Port,
-    /// Whether the operator asked for it.
+    /// Whether the operator configured the port explicitly.
     given: bool,
-    /// The port as the daemon before this one had it.
+    /// The listening socket inherited from the previous daemon.
     kept: Option<OwnedFd>,
 }
 
-/// What names of kept ports begin with.
+/// Name prefix of the HTTP sockets in systemd's file descriptor store.
 const KEPT: &str = "http_";
 
 impl Door {
-    /// The name by which the service manager keeps the port while the daemon is restarted: checks wait
-    /// meanwhile, rather than finding nobody.
+    /// Returns the name under which systemd keeps the socket across daemon restarts. Health checks
+    /// then wait during a restart instead of being refused.
     fn name(&self) -> String {
-        // A colon ends a name there.
+        // systemd separates descriptor names with colons.
         format!("{KEPT}{}", self.listen).replace(':', "_")
     }
 }
 
-/// What is seen, what the page does, and what proxies tell.
+/// Data sources of the HTTP server: clock, node view, web UI backend, proxy reports and primary
+/// isolation status.
 type Seeing = (
     Arc<BootClock>,
     quorate_host::watch::Receiver<Arc<View>>,
@@ -61,8 +63,8 @@ type Seeing = (
     tokio::sync::watch::Receiver<Primaries>,
 );
 
-/// Answers until the process ends, also while the node takes its leave. All of it is done by one thread
-/// of its own: whatever comes there, the renewals of a lease do not wait for it.
+/// Serves HTTP until the process exits, including during shutdown. It runs on a dedicated thread,
+/// so that HTTP load cannot delay lease renewals.
 pub(super) fn start(
     config: &Config,
     mut kept: Kept,
@@ -97,7 +99,7 @@ pub(super) fn start(
     }
 }
 
-/// The port of the node, and those of members that have one.
+/// Lists the node's port and those of members that have their own.
 fn doors(config: &Config) -> Vec<Door> {
     let http = &config.http;
     let mut names = http.names.clone();
@@ -142,7 +144,7 @@ fn doors(config: &Config) -> Vec<Door> {
     out
 }
 
-/// A port that is taken is no reason for anything else to end: it is tried again.
+/// Serves one port. If it is in use, binding is retried and nothing else is affected.
 async fn serve(
     mut door: Door,
     (clock, view, pages, proxies, primaries): Seeing,
@@ -192,7 +194,7 @@ async fn bind(door: &Door, alarms: &NodeAlarms) -> Listener {
                 }
                 let text = format!("{error}; health checks and metrics are not answered there");
                 let alarm = Alarm::about(AlarmCode::PortTaken, address.clone(), text);
-                // Nobody misses a port that he has not asked for.
+                // Raise no alarm for a default port that the operator did not configure.
                 alarms.set_about(
                     AlarmCode::PortTaken,
                     &address,
@@ -204,7 +206,7 @@ async fn bind(door: &Door, alarms: &NodeAlarms) -> Listener {
     }
 }
 
-/// What the server is told of a view.
+/// Builds the HTTP server's snapshot from the node's view.
 fn sight(view: &View, now: BootTime, wall: WallMillis) -> Sight {
     let is_controller = view.node_id != 0;
     Sight {
@@ -225,12 +227,12 @@ fn sight(view: &View, now: BootTime, wall: WallMillis) -> Sight {
     }
 }
 
-/// What proxies tell, as metrics.
+/// Converts proxy reports to metric samples.
 fn told(proxies: &[v1::Proxy]) -> Vec<(&'static str, Vec<String>, u64)> {
     let mut all: BTreeMap<(&'static str, Vec<String>), u64> = BTreeMap::new();
     for proxy in proxies {
         for c in &proxy.clusters {
-            // One that takes its leave counts with the next one.
+            // A draining proxy's values are added to those of its successor.
             let mut add = |name, more: &[&str], value: u64| {
                 let labels =
                     [c.cluster.as_str(), &proxy.name].into_iter().chain(more.iter().copied());

@@ -42,7 +42,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between probes of a streaming standby whose port has never answered.
 const BASELINE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The state of each primary on this node.
+/// The isolation status of each primary on this node.
 pub(super) type Primaries = BTreeMap<ClusterName, (Epoch, Status)>;
 
 /// [`Contact`], with absolute times.
@@ -53,15 +53,15 @@ pub(super) enum Status {
     CutOff,
 }
 
-/// What the agent knows of a primary that holds a lease.
+/// The agent's state of a primary that holds a lease.
 #[derive(Debug, Clone)]
 struct Primary {
     cluster: ClusterName,
     lease: HolderLease,
     timing: Timing,
-    /// Whether it can be replaced before its lease ends.
+    /// Whether the primary can be replaced before its lease expires.
     is_replaceable: bool,
-    /// How many standbys must acknowledge a commit.
+    /// Number of standbys that must acknowledge a commit.
     write_quorum: usize,
     standbys: Vec<Standby>,
 }
@@ -69,9 +69,9 @@ struct Primary {
 /// A synchronous standby.
 #[derive(Debug, Clone)]
 struct Standby {
-    /// Where its daemon listens.
+    /// Address of the daemon on the standby's node.
     address: Option<String>,
-    /// `None` while the primary's PostgreSQL does not answer.
+    /// `None` while the primary's PostgreSQL does not respond.
     is_streaming: Option<bool>,
 }
 
@@ -106,14 +106,14 @@ impl Primary {
     }
 }
 
-/// What was found out about one primary.
+/// Probe results for one primary.
 #[derive(Debug, Default)]
 struct Monitor {
     /// The lease that `unreachable` and `is_cut_off` apply to.
     lease: Option<HolderLease>,
     unreachable: BTreeSet<String>,
     is_cut_off: bool,
-    /// A port that has never answered may be behind a firewall.
+    /// Addresses that have responded at least once. A port that never has may be behind a firewall.
     ever_reached: BTreeSet<String>,
     next_baseline: BootTime,
 }
@@ -175,7 +175,8 @@ impl Monitor {
     }
 }
 
-/// Whether the host's kernel answers. A refused connection counts: the standby's daemon may be restarting.
+/// Checks whether the host's kernel responds. A refused connection counts, because the standby's
+/// daemon may be restarting.
 async fn is_reachable(address: &str) -> bool {
     let probe = |delay| {
         Box::pin(async move {
@@ -230,7 +231,7 @@ async fn monitor(agent: Shown, published: watch::Sender<Primaries>) {
             }
         }
         publish(&published, statuses);
-        // The results of probes are evaluated at once, and the pause follows that.
+        // Evaluate probe results immediately, and sleep only after that.
         if std::mem::take(&mut has_probed) || probes.is_empty() {
             sleep(pause).await;
             continue;

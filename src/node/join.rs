@@ -1,4 +1,4 @@
-//! `hanode join`: makes a working configuration of a join file.
+//! `hanode join`: creates a node's configuration and secret from a join file.
 
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
@@ -16,78 +16,60 @@ use quorate_pb::v1;
 
 use crate::dial_options;
 
-/// How long is tried to reach a controller.
+/// Total time allowed for reaching a controller.
 const GREET_MAX: Duration = Duration::from_secs(15);
 const GREET_DEADLINE: Duration = Duration::from_secs(1);
 const GREET_PAUSE: Duration = Duration::from_millis(200);
 
-/// Why a node does not join. Nothing but what is said was written.
+/// An error that prevents a node from joining. Nothing was written unless the message says so.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The join file.
+    /// The join file is invalid.
     #[error(transparent)]
     Join(#[from] quorate_config::JoinError),
-    /// It is too late.
     #[error(
         "the join file of node {name} has expired, and the control plane has given the node up: ask \
          for another one with `hactl node add`"
     )]
-    Expired {
-        /// The node.
-        name: String,
-    },
-    /// What would be written makes no valid configuration.
+    Expired { name: String },
+    /// The generated configuration is invalid.
     #[error("what would be written is no valid configuration; nothing was written: {0}")]
     Config(#[from] quorate_config::Error),
-    /// Another configuration or secret is there.
+    /// A different configuration or secret already exists.
     #[error("{path} is there already, with another content: {mend}")]
     There {
-        /// Which.
         path: PathBuf,
-        /// What to do.
+        /// Suggested fix.
         mend: &'static str,
     },
-    /// A Raft store of another identity is there.
+    /// The data directory already has a Raft store of another identity.
     #[error(
         "{path} holds a Raft store already: this host was a controller before. Move the directory \
          away, or choose another --data-dir; an identity is never used twice"
     )]
-    Store {
-        /// Which.
-        path: PathBuf,
-    },
-    /// A file cannot be written.
+    Store { path: PathBuf },
+    /// A file cannot be read or written.
     #[error("{path}: {source}")]
-    File {
-        /// Which.
-        path: PathBuf,
-        /// Why.
-        source: io::Error,
-    },
-    /// The controllers refuse the secret or the name.
+    File { path: PathBuf, source: io::Error },
+    /// The controllers reject the secret or the name.
     #[error(
         "controller {address} refuses this join file: {why}. It may be of another control plane, or \
          its secret may not be the one of the secret file there. Nothing was written"
     )]
-    Refused {
-        /// Who.
-        address: String,
-        /// What it says.
-        why: String,
-    },
-    /// Nobody answers.
+    Refused { address: String, why: String },
     #[error("no controller of the join file can be reached: {0}. Nothing was written")]
     Unreachable(String),
-    /// The controllers do not give the secret.
+    /// The controllers did not return the secret.
     #[error("the secret of the control plane was not had: {0}. Nothing was written")]
     Asked(quorate_client::Error),
-    /// The name or the secret cannot be sent.
+    /// The name or the secret is not valid as a credential.
     #[error(transparent)]
     Net(#[from] quorate_net::Error),
 }
 
-/// Checks everything, gets the secret with the token of the file, asks the controllers whether they know
-/// it, and writes secret and configuration. Done already, it does nothing. Returns the configuration.
+/// Validates the join file, fetches the secret with its token (or verifies a given secret with the
+/// controllers), and writes the secret and the configuration. Does nothing if the node has already
+/// joined. Returns the configuration.
 ///
 /// # Errors
 /// See [`Error`].
@@ -121,7 +103,7 @@ pub async fn join(file: &Path, places: &JoinPlaces) -> Result<Config, Error> {
     if fs::read_dir(&store).is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(Error::Store { path: store });
     }
-    // One that was written by an earlier attempt serves, and the file may be used up.
+    // Reuse a secret written by an earlier attempt, because the token may already be spent.
     let keep = |secret: &str| write(&places.secret, &format!("{}\n", secret.trim()), 0o600);
     match (join.secret.clone().or(known.clone()), known.is_some()) {
         (Some(secret), there) => match greet(&join, &secret).await {
@@ -129,7 +111,7 @@ pub async fn join(file: &Path, places: &JoinPlaces) -> Result<Config, Error> {
             greeted => greeted.and_then(|()| if there { Ok(()) } else { keep(&secret) })?,
         },
         (None, _) => {
-            // It is told once: that it can be kept is found out before.
+            // The secret is handed out only once, so first check that it can be saved.
             let probe = places.secret.with_extension("probe");
             write(&probe, "", 0o600)?;
             fs::remove_file(&probe).map_err(|source| Error::File { path: probe, source })?;
@@ -140,7 +122,7 @@ pub async fn join(file: &Path, places: &JoinPlaces) -> Result<Config, Error> {
     Ok(config)
 }
 
-/// Gets the secret with the token of the file.
+/// Exchanges the join file's token for the secret.
 async fn ask(join: &JoinFile) -> Result<String, Error> {
     let addresses: Vec<String> = join.controller.iter().map(|c| c.address.clone()).collect();
     let holder =
@@ -153,7 +135,7 @@ async fn ask(join: &JoinFile) -> Result<String, Error> {
         claim: claim.iter().map(|b| format!("{b:02x}")).collect(),
     };
     let client = quorate_client::Client::new(&addresses, GREET_MAX).map_err(Error::Asked)?;
-    // It may be asked again: only the first who used the token is answered.
+    // Retrying is safe: only the first claimant of the token gets the secret.
     let call =
         |mut c: quorate_client::Connection, request| async move { c.join_node(request).await };
     let answer = client.holding(Some(holder)).ask(true, &request, call).await;
@@ -171,11 +153,11 @@ fn write(path: &Path, text: &str, mode: u32) -> Result<(), Error> {
     small_file::write(path, text, mode).map_err(error)
 }
 
-/// Asks until one of the controllers has answered as one of this control plane.
+/// Retries until a controller accepts or rejects the secret.
 async fn greet(join: &JoinFile, secret: &str) -> Result<(), Error> {
     let identity = match Secret::new(secret) {
         Some(secret) => crate::identity(&join.control_plane, &join.node.name, &secret)?,
-        // It is none, and refused as such.
+        // Not a valid secret. The empty token produces the error.
         None => Identity::new(&join.control_plane, "")?,
     };
     let transport = crate::rpc::agent_client::GrpcTransport::new(identity, dial_options());
@@ -191,7 +173,7 @@ async fn greet(join: &JoinFile, secret: &str) -> Result<(), Error> {
     let end = tokio::time::Instant::now() + GREET_MAX;
     loop {
         match client.poll(&request, GREET_DEADLINE).await {
-            // One that does not lead has let this node in, too.
+            // A controller that is not the leader has still authenticated this node.
             Ok(_) | Err(Failure::Session { .. }) => return Ok(()),
             Err(Failure::Transport { address, error: TransportError::Refused(why) }) => {
                 return Err(Error::Refused { address, why });

@@ -1,4 +1,4 @@
-//! What this node hears of the controllers is kept for its next start.
+//! Caches the discovered list of controllers on disk for the node's next start.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,15 +8,15 @@ use tracing::{info, warn};
 
 use crate::Raft;
 
-/// The keeper of one node. Clones keep the same file.
+/// Writes the controller cache file. Clones share it.
 #[derive(Clone)]
 pub(super) struct Keeper {
     data_dir: PathBuf,
-    // Agent and controller of the node tell the same; one writes at a time.
+    // The agent and the controller both report the list. The lock serializes their writes.
     kept: Arc<Mutex<Option<Vec<Learned>>>>,
 }
 
-/// What is kept from before; nothing where it cannot be read, which is said.
+/// Loads the cached controllers. If the file is unreadable, logs a warning and returns none.
 pub(super) fn known(config: &Config) -> Vec<Learned> {
     read_learned(&config.node.data_dir).unwrap_or_else(|error| {
         warn!(%error, file = quorate_config::LEARNED_FILE, "what was heard of the controllers is lost");
@@ -51,7 +51,7 @@ impl Keeper {
         }
     }
 
-    /// Keeps what the leader tells the agent of this node.
+    /// Saves the controller list whenever the leader sends one to this node's agent.
     pub(super) async fn follow_agent(
         self,
         mut told: quorate_host::watch::Receiver<Vec<quorate_agent_rpc::wire::Controller>>,
@@ -67,7 +67,7 @@ impl Keeper {
         }
     }
 
-    /// Keeps what the controller of this node has agreed on with the others.
+    /// Saves the voters whenever the Raft membership changes on this node's controller.
     pub(super) async fn follow_group(self, raft: Raft) {
         let mut applied = raft.applied();
         drop(raft);

@@ -1,32 +1,10 @@
-//! One node: everything wired together, and the order in which it starts and stops.
+//! The node daemon: wires all components together and defines their startup and shutdown order.
 //!
-//! This file and those below it are the only ones that know all parts. Import everything.
-//!
-//! ```text
-//!   controller   the life of the controller, and its next one after its store has failed
-//!   backup       the backups of its members, which another process looks after
-//!   alarms       what is wrong with the node itself
-//!   child        processes of its own beside the daemon
-//!   certificate  one of the operator's own, for people and programs
-//!   encryption   whether nodes have to encrypt what they say to each other
-//!   http         health checks and metrics
-//!   isolation    detects that a primary on this node is cut off
-//!   join         the configuration of a node that joins
-//!   learned      what it hears of the controllers
-//!   logs         its own log, and those of its members
-//!   looks        looking at files whose disk may hang
-//!   machine      what the node says of itself and of its machine
-//!   proxy        the way of clients through this node, which is another process
-//!   secret       the secret that the nodes share, and how it is changed
-//!   server       what the node answers others
-//!   page         what its page in a browser shows and does
-//!   source       what the API may ask of it
-//!   spec         what the configuration asks of a cluster
-//!   traces       changes of primary, for OpenTelemetry
-//!   view         what it knows
-//! ```
+//! Only this module and its submodules depend on all other components. They run the controller, the
+//! agent, the gRPC and HTTP servers and the proxy and backup child processes, and manage the node's
+//! secrets, certificates, alarms and logs.
 
-// The place that starts the runtime's tasks of production.
+// This module spawns the real runtime's tasks.
 #![allow(clippy::disallowed_methods)]
 
 mod alarms;
@@ -86,93 +64,63 @@ use source::NodeSource;
 
 type Raft = Handle<BootRuntime>;
 
-/// How long proxies get at most before a primary hands over: a little more than the longest `drain_ms`.
+/// Maximum time that proxies get to drain before a switchover. Slightly longer than the largest
+/// `drain_ms`.
 const NOTICE: Duration = Duration::from_secs(61);
-/// How long what has to answer may do nothing at all before PostgreSQL is given up as hung.
+/// Time without any progress after which PostgreSQL is considered hung.
 const HUNG_AFTER: Duration = Duration::from_secs(10);
-/// How long the controller may take to end in order.
+/// Timeout for a clean shutdown of the controller, and likewise of the proxy.
 const FAREWELL: Duration = Duration::from_secs(6);
-/// How long the agent goes on at least without the controller of its node, so that a controller
-/// that fails at every start does not take the agent down every second.
+/// Minimum time that the agent keeps running after the node's controller has failed. A controller
+/// that fails at every start would otherwise take the agent down every second.
 const REPRIEVE: Duration = Duration::from_secs(10);
-/// How often is looked whether a member leads.
+/// Interval between checks of whether a local member is primary.
 const LEADS_POLL: Duration = Duration::from_millis(500);
-/// How long connecting to another node may take.
+/// Timeout for connecting to another node.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Why a node does not start, or ended.
+/// An error that prevents a node from starting or makes it exit.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The configuration does not fit this machine.
     #[error("{file}: this machine does not fit the configuration:{}", list(problems))]
-    Machine {
-        /// The configuration file.
-        file: String,
-        /// All that is wrong.
-        problems: Vec<quorate_config::Problem>,
-    },
+    Machine { file: String, problems: Vec<quorate_config::Problem> },
     /// The shared secret cannot be used.
     #[error("{file}: {problem}")]
-    Secret {
-        /// The configuration file.
-        file: String,
-        /// What is wrong.
-        problem: quorate_config::Problem,
-    },
+    Secret { file: String, problem: quorate_config::Problem },
     /// A directory or a file of the node cannot be used.
     #[error("{path}: {source}")]
-    Path {
-        /// Which.
-        path: PathBuf,
-        /// What the system says.
-        source: std::io::Error,
-    },
-    /// Another daemon or a tool works on the same directory.
+    Path { path: PathBuf, source: std::io::Error },
+    /// Another daemon or tool has locked the data directory.
     #[error(transparent)]
     Locked(#[from] rescue::LockError),
-    /// The port or a client.
+    /// A listener or a network client could not be set up.
     #[error(transparent)]
     Net(#[from] quorate_net::Error),
-    /// The Raft store or the group.
+    /// The Raft store or group could not be started.
     #[error(transparent)]
     Raft(#[from] quorate_raft::StartError),
     /// The store cannot be opened.
     #[error(transparent)]
     Store(#[from] quorate_raft::kv::Error),
-    /// A member's settings.
+    /// A member's settings are invalid.
     #[error("{member}: {source}")]
-    Member {
-        /// Whose.
-        member: String,
-        /// What is wrong.
-        source: quorate_driver::SettingsError,
-    },
-    /// A member's database cannot be taken on.
+    Member { member: String, source: quorate_driver::SettingsError },
+    /// A member's database driver could not be initialized.
     #[error("{member}: {source}")]
-    Database {
-        /// Whose.
-        member: String,
-        /// What is wrong.
-        source: quorate_agent::driver::Error,
-    },
+    Database { member: String, source: quorate_agent::driver::Error },
     /// The API could not be assembled.
     #[error(transparent)]
     Api(#[from] quorate_api::ReflectionError),
-    /// The node was removed from the control plane.
     #[error(
         "node {name} (id {id}) was removed from the control plane, and never comes back under this \
          id: add the host anew with `hactl node add`, which gives it another one"
     )]
-    Removed {
-        /// Its name.
-        name: String,
-        /// Its id.
-        id: u64,
-    },
-    /// The Raft core ended.
+    Removed { name: String, id: u64 },
+    /// The Raft core stopped.
     #[error("{0}; the daemon ends, and is to be restarted")]
     Core(quorate_raft::FatalReason),
-    /// A task of the agent ended.
+    /// A task of the agent exited.
     #[error("the agent ended; the daemon is to be restarted")]
     Agent,
 }
@@ -182,9 +130,9 @@ fn list(problems: &[quorate_config::Problem]) -> String {
 }
 
 impl Error {
-    /// Whether the same controller may be well again in this process: its store has failed, and
-    /// can be opened anew once the disk is well. What the group or the configuration refuses is
-    /// not.
+    /// Checks whether the controller may recover within this process. A failed store can be
+    /// reopened once the disk works again. A rejection by the Raft group or the configuration is
+    /// not transient.
     fn may_pass(&self) -> bool {
         match self {
             Error::Store(_) | Error::Core(_) | Error::Path { .. } => true,
@@ -198,8 +146,8 @@ impl Error {
         }
     }
 
-    /// Whether the store never takes part again, by the operator's word or since a higher
-    /// generation of the control plane exists.
+    /// Checks whether the store can never participate again, because the operator retired it or a
+    /// newer generation of the control plane exists.
     fn is_for_good(&self) -> bool {
         use quorate_raft::{FatalReason, IdentityError, StartError};
         matches!(
@@ -211,7 +159,7 @@ impl Error {
         )
     }
 
-    /// Whether the group goes on without this node, by the operator's word.
+    /// Checks whether the operator has removed this node from the Raft group.
     fn is_removal(&self) -> bool {
         use quorate_raft::{FormationError, StartError};
         matches!(
@@ -223,7 +171,7 @@ impl Error {
         )
     }
 
-    /// Whether the store is damaged.
+    /// Checks whether the store is corrupt.
     fn is_damage(&self) -> bool {
         matches!(
             self,
@@ -235,18 +183,18 @@ impl Error {
     }
 }
 
-/// How a node was asked to end.
+/// The requested kind of shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Ending {
-    /// PostgreSQL goes on under its guard: an upgrade, or a restart of the daemon.
+    /// PostgreSQL keeps running under its guard, for an upgrade or a daemon restart.
     LeaveRunning,
-    /// Everything stops.
+    /// PostgreSQL is stopped too.
     StopAll,
 }
 
-/// Runs the node until it is told to end. What it logs is in `journal`.
+/// Runs the node until it is asked to shut down. `journal` holds its recent log lines.
 pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
-    // Before there is a child that could inherit it.
+    // Take the inherited descriptors before a child process could inherit them too.
     let kept = Kept::from_env();
     let file = config.file.display().to_string();
     // A core dump of this process would hold the secret, passwords and keys.
@@ -257,7 +205,7 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
         warn!(%warning, "configuration");
     }
     prepare_directories(&config)?;
-    // Where the resolver is away, names that were known before still lead somewhere.
+    // Cached addresses keep working during a DNS outage.
     resolver::keep(&config.node.data_dir);
     let problems = quorate_config::check_machine(&config);
     if !problems.is_empty() {
@@ -266,11 +214,12 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     let secrets =
         Secrets::load(&config).map_err(|problem| Error::Secret { file: file.clone(), problem })?;
     let identity = secret::identity(&secrets, config.node.name.as_str())?;
-    // `hanode stop` signals whoever holds the lock. Without a handler, SIGINT would kill the daemon
-    // and leave PostgreSQL to be killed instead of shut down.
+    // Install the handler before locking, because `hanode stop` signals the lock's holder. Without
+    // a handler, SIGINT would kill the daemon and leave PostgreSQL to be killed instead of shut
+    // down.
     let interrupt = signal(SignalKind::interrupt());
-    // Never let go before the process ends: tasks go on for a moment after this function, and answer
-    // other agents. The next daemon counts on it that no promise is given after its own start.
+    // Hold the lock until the process exits. Tasks briefly outlive this function and still respond
+    // to other agents, and the next daemon relies on no promise being given after its own start.
     std::mem::forget(rescue::lock(&config.node.data_dir)?);
     let _journal_file = JournalFile::open(config.node.run_dir.join("recent.log"), &journal)
         .inspect_err(|error| warn!(%error, "hactl logs will not show this run after a restart"));
@@ -278,7 +227,7 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     let (shutdown, shutting_down) = watch::channel(false);
     let (stop, stopping) = quorate_host::watch::channel(false);
 
-    // What is wrong with the machine is said before anything runs.
+    // Report problems with the machine before starting anything.
     let node_id = config.raft.node_id.filter(|_| config.has_role(Role::Controller));
     let listener = match node_id {
         Some(_) => Some(quorate_net::bind(&config.node.listen.to_string()).await?),
@@ -288,7 +237,8 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     let (own, by) = (config.clone(), identity.clone());
     let proxy = tokio::spawn(async move { proxy::keep(&own, by, ending).await });
     let backup = backup::Process::start(config.clone());
-    // The agent comes first: a running primary needs its renewals, and any controller gives them.
+    // Start the agent first: a running primary needs lease renewals, and any controller can serve
+    // them.
     let (alarms, node_alarms) = NodeAlarms::new();
     let keeper = learned::Keeper::new(&config);
     let agent = start_agent(
@@ -379,8 +329,8 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
         tokio::spawn(async move {
             let ended = controller.run().await;
             if let Err(error) = &ended {
-                // Trouble of the control plane on this node is not its primary's: the other
-                // controllers renew its lease. Only once nothing leads here does the daemon end.
+                // A controller failure on this node must not affect its primary, whose lease the
+                // other controllers renew. The daemon exits only once no local member is primary.
                 error!(%error, "this node's controller has ended");
                 tokio::time::sleep(REPRIEVE).await;
                 while view.borrow().agent.as_ref().is_some_and(|agent| agent.leads) {
@@ -402,11 +352,11 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     if let Some(controller) = controller
         && !controller.is_finished()
     {
-        // A leader hands its leadership over, and the store is flushed.
+        // Wait for a leader to transfer its leadership and for the store to be flushed.
         drop(tokio::time::timeout(FAREWELL, controller).await);
     }
     if all.get() {
-        // Its clients hear that it ends.
+        // Give the proxy time to notify its clients.
         drop(tokio::time::timeout(FAREWELL, proxy).await);
         backup.stop().await;
     }
@@ -414,7 +364,7 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     outcome
 }
 
-/// Waits for a signal, or for a part that ends by itself.
+/// Waits for a shutdown signal, or for the controller or the agent to exit.
 async fn supervise(
     controller: &mut Option<tokio::task::JoinHandle<Result<(), Error>>>,
     mut agent: Option<tokio::task::JoinHandle<()>>,
@@ -450,7 +400,7 @@ async fn supervise(
     });
     if ending == Ending::StopAll {
         stop.send_replace(true);
-        // The controller goes on meanwhile: the ends of the members are to be known.
+        // The controller keeps running meanwhile, so that the members' stops are recorded.
         if let Some(handle) = agent
             && handle.await.is_err()
         {
@@ -472,8 +422,8 @@ async fn asked_to_end(signals: std::io::Result<(Signal, Signal)>) -> Ending {
     }
 }
 
-/// Directories that are ours to make: only their owner reads them, except for those that
-/// PostgreSQL's user has to pass through.
+/// Creates the node's data and run directories, with a mode that lets PostgreSQL's user traverse
+/// them.
 fn prepare_directories(config: &Config) -> Result<(), Error> {
     for dir in [&config.node.data_dir, &config.node.run_dir] {
         fs::DirBuilder::new()
@@ -485,10 +435,10 @@ fn prepare_directories(config: &Config) -> Result<(), Error> {
     Ok(())
 }
 
-/// What a node shows to others that has this secret, and no other.
+/// Builds the identity of a node that has only this secret.
 ///
 /// # Errors
-/// The names cannot be sent, or not stand in a certificate.
+/// Fails if a name is not valid in gRPC metadata or in a certificate.
 pub fn identity(
     control_plane: &str,
     node: &str,
@@ -501,19 +451,19 @@ fn dial_options() -> DialOptions {
     DialOptions { connect_timeout: CONNECT_TIMEOUT, ..DialOptions::default() }
 }
 
-/// Returns once the node is to end.
+/// Completes when the node starts shutting down.
 async fn ended(mut shutting_down: watch::Receiver<bool>) {
     drop(shutting_down.wait_for(|ending| *ending).await);
 }
 
 // ---- the agent ----
 
-/// The agent that runs.
+/// Handles to the running agent.
 struct Running {
     handle: tokio::task::JoinHandle<()>,
     promises: quorate_agent_rpc::Promises,
     shown: view::Shown,
-    /// What of each member is made of the secret.
+    /// Each member's credentials derived from the shared secret.
     keyrings: Vec<(quorate_config::Member, Keyring)>,
 }
 
@@ -579,8 +529,8 @@ async fn start_agent(
     Ok(Some(Running { handle: tokio::spawn(running), promises, shown, keyrings }))
 }
 
-/// The controller of this node first, where it has one: it knows the leader as soon as anybody.
-/// Those that were heard of come before those that only the file has.
+/// Orders the controller addresses: first this node's own controller, which learns of a new leader
+/// as early as any, then discovered controllers, then those only in the configuration file.
 fn controllers_nearest_first(config: &Config, learned: &[quorate_config::Learned]) -> Vec<String> {
     let (own, others): (Vec<_>, Vec<_>) =
         config.controllers.iter().partition(|c| c.name == config.node.name);

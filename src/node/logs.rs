@@ -1,4 +1,4 @@
-//! The logs of this node: its own, and those of its members' PostgreSQL.
+//! Reads the daemon's log and the members' PostgreSQL server logs for the API.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,10 +11,10 @@ use quorate_types::{ClusterName, MemberName};
 use crate::looks::Looks;
 use crate::telemetry::Journal;
 
-/// How long a disk may take.
+/// Timeout for reading a member's log files.
 const READ_MAX: Duration = Duration::from_secs(5);
 
-/// The logs of a node.
+/// The log sources of a node.
 pub(super) struct Logs {
     journal: Journal,
     members: Vec<(ClusterName, MemberName, PathBuf)>,
@@ -28,7 +28,7 @@ impl Logs {
         Self { journal, members: members.collect(), looks }
     }
 
-    /// A reader of what is asked for.
+    /// Opens a reader for the requested logs.
     pub(super) fn open(&self, of: LogsOf) -> Result<Box<dyn LogReader>, String> {
         let is_wanted = |cluster: &ClusterName, name: &MemberName| match &of.member {
             Some((c, m)) => c == cluster && m == name,
@@ -53,16 +53,16 @@ impl Logs {
 struct Reader {
     of: LogsOf,
     journal: Journal,
-    /// The number of the next line of the daemon; `None` before the first time.
+    /// Number of the next daemon log line. `None` before the first read.
     next: Option<u64>,
     files: Vec<Files>,
     looks: Looks,
 }
 
-/// The logs of a member.
+/// The server log files of one member.
 struct Files {
     member: String,
-    /// `None` once they could not be read.
+    /// `None` after a read has failed.
     logs: Option<logs::Logs>,
 }
 
@@ -108,7 +108,7 @@ impl LogReader for Reader {
     }
 }
 
-/// What is new in the files of a member.
+/// Reads the new lines of a member's server log.
 async fn read(files: &mut Files, looks: &Looks) -> Result<Vec<LoggedLine>, String> {
     let Some(mut logs) = files.logs.take() else { return Ok(Vec::new()) };
     let read = looks.at(READ_MAX, move || (logs.read(), logs)).await?;

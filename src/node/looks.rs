@@ -1,4 +1,4 @@
-//! Looking at files whose disk may hang: threads do it, and only a few may be lost that way.
+//! A bounded pool for blocking file operations, so that a hung disk can tie up only a few threads.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,10 +6,10 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-/// Most looks at one time.
+/// Maximum number of concurrent operations.
 const LOOKS_MAX: usize = 4;
 
-/// The threads that look. Clones share them.
+/// Limits concurrent blocking operations. Clones share the limit.
 #[derive(Clone)]
 pub(super) struct Looks(Arc<Semaphore>);
 
@@ -18,10 +18,10 @@ impl Looks {
         Self(Arc::new(Semaphore::new(LOOKS_MAX)))
     }
 
-    /// What `look` finds, which may block.
+    /// Runs `look` on a blocking thread and returns its result.
     ///
     /// # Errors
-    /// Why nothing is known after this time.
+    /// Fails if no thread becomes free within the timeout, or if the operation itself exceeds it.
     pub(super) async fn at<T: Send + 'static>(
         &self,
         within: Duration,

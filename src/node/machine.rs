@@ -1,4 +1,5 @@
-//! What this node says of itself and of its machine, for whoever looks for a cause.
+//! Collects diagnostic information about the node and its host: version, configuration, disk space
+//! and load.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,11 +11,11 @@ use quorate_host::disk;
 
 use crate::looks::Looks;
 
-/// How long a file system may take.
+/// Timeout for one file system operation.
 const LOOK_MAX: Duration = Duration::from_secs(1);
-/// A configuration is small.
+/// A larger configuration file is omitted.
 const CONFIGURATION_BYTES_MAX: usize = 256 * 1024;
-/// Files of the kernel that say in a line how the machine does, with what they are about.
+/// Files in `/proc` whose first line is reported, each with its label.
 const FACTS: [(&str, &str); 5] = [
     ("kernel", "/proc/sys/kernel/osrelease"),
     ("load", "/proc/loadavg"),
@@ -22,10 +23,10 @@ const FACTS: [(&str, &str); 5] = [
     ("memory wanted", "/proc/pressure/memory"),
     ("disks wanted", "/proc/pressure/io"),
 ];
-/// Lines of `/proc/meminfo` that matter.
+/// Fields of `/proc/meminfo` that are reported.
 const MEMORY: [&str; 3] = ["MemTotal", "MemAvailable", "SwapFree"];
 
-/// Where this node works.
+/// Source of the node's diagnostic information.
 pub(super) struct Machine {
     file: PathBuf,
     places: Vec<PathBuf>,
@@ -61,7 +62,7 @@ impl Machine {
         }
     }
 
-    /// Room on the file system of `path`.
+    /// Returns the space on the file system of `path`.
     async fn file_system(&self, path: &Path) -> FileSystem {
         let place = path.to_owned();
         let mut found = FileSystem { path: path.display().to_string(), ..FileSystem::default() };
@@ -77,7 +78,7 @@ impl Machine {
     }
 }
 
-/// What the kernel says, which no disk holds up.
+/// Reads kernel statistics from `/proc`, which never blocks on a disk.
 fn facts() -> Vec<(String, String)> {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let first = |text: &str| text.lines().next().unwrap_or_default().trim().to_owned();

@@ -1,4 +1,4 @@
-//! What the page of the browser shows, and what becomes of what a person does there.
+//! Backend of the web UI: streams the cluster status and forwards operator actions to the API.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -18,32 +18,33 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
-/// A state is told after this long even if nothing changed, in milliseconds: the page says when what it
-/// shows is old.
+/// The status is resent at this interval even without changes, in milliseconds, so that the UI can
+/// flag stale data.
 const HEARTBEAT_MS: u32 = 1000;
-/// After so long without a word the leader is looked for anew.
+/// Time without a message after which the stream to the leader is reopened.
 const SILENCE: Duration = Duration::from_millis(2500);
-/// An election is over within this time. Only then is it told that nobody leads.
+/// Time allowed for an election. Only after it does the UI show that there is no leader.
 const ELECTION: Duration = Duration::from_secs(2);
-/// Pause before a leader is looked for again.
+/// Delay before reconnecting to the leader.
 const PAUSE: Duration = Duration::from_millis(250);
-/// Longest time that a person waits for an answer. Checks wait a few seconds for reports of members.
+/// Timeout for an action. Its precondition checks wait a few seconds for member reports.
 const ACT_MAX: Duration = Duration::from_secs(20);
-/// Most hosts that a page knows of beside its own.
+/// Maximum number of other hosts that the UI is given.
 const HOSTS_MAX: usize = 50;
 
-/// All pages of a node. They share one watch of the leader, which there is only while somebody looks.
+/// Backend for all web UI sessions of a node. They share one status stream from the leader, which
+/// runs only while there are subscribers.
 #[derive(Clone)]
 pub struct Pages {
     api: Within,
     view: quorate_host::watch::Receiver<Arc<View>>,
-    /// Whether everybody may read though the API is closed.
+    /// Whether reading needs no token even when the API is closed.
     open: bool,
     states: watch::Sender<Arc<str>>,
     watches: Arc<AtomicBool>,
 }
 
-/// What a page is told.
+/// The JSON payload of a `state` event.
 #[derive(Serialize)]
 struct State {
     status: v1::Status,
@@ -51,30 +52,31 @@ struct State {
 }
 
 impl Pages {
-    /// Pages that show what `api` tells and `view` has. With `open` everybody reads them.
+    /// Creates a backend on top of `api` and `view`. With `open`, reading needs no token.
     pub fn new(api: Within, view: quorate_host::watch::Receiver<Arc<View>>, open: bool) -> Self {
         let (states, watches) = (watch::Sender::default(), Arc::default());
         Self { api, view, open, states, watches }
     }
 
-    /// Watches until nobody looks any more.
+    /// Streams the status until the last subscriber leaves.
     async fn watch(self) {
         loop {
             tokio::select! {
                 () = self.states.closed() => {}
                 () = self.follow_leaders() => {}
             }
-            // Whoever comes next is not to see what was the case a while ago.
+            // Clear the state, so that the next subscriber does not see stale data.
             self.states.send_replace(Arc::default());
             self.watches.store(false, Ordering::SeqCst);
-            // Somebody may have come just now, who has seen that there is a watch.
+            // A subscriber may have just arrived and seen the flag still set.
             if self.states.receiver_count() == 0 || self.watches.swap(true, Ordering::SeqCst) {
                 return;
             }
         }
     }
 
-    /// Tells what each leader says; what this node knows itself where there is none.
+    /// Publishes the status from each successive leader, or this node's own view while there is
+    /// none.
     async fn follow_leaders(&self) {
         let mut told = Instant::now();
         loop {
@@ -95,7 +97,7 @@ impl Pages {
                     told = Instant::now();
                 }
             };
-            // One that has lost its power does not end its stream.
+            // A leader that lost power never closes its stream.
             tokio::select! {
                 () = following => {}
                 () = self.another_leader() => {}
@@ -110,7 +112,7 @@ impl Pages {
         }
     }
 
-    /// Waits until this node knows another leader than now.
+    /// Waits until this node learns of a different leader.
     async fn another_leader(&self) {
         let leader = |view: &View| view.leadership.leader.as_ref().map(|leader| leader.id);
         let before = leader(&self.view.get());
@@ -130,7 +132,7 @@ impl Pages {
     fn tell(&self, mut status: v1::Status) {
         convert::worst_first(&mut status.clusters);
         for cluster in &mut status.clusters {
-            // Nobody looks at all timelines since the beginning.
+            // The UI does not show the timeline history.
             cluster.lineage.clear();
         }
         let state = State { status, hosts: self.hosts() };
@@ -139,14 +141,14 @@ impl Pages {
         }
     }
 
-    /// The epoch as this node knows it, where it does.
+    /// Returns the cluster's epoch as known to this node.
     fn epoch(&self, cluster: &str) -> Option<u64> {
         let name = ClusterName::new(cluster).ok()?;
         Some(self.view.get().state.cluster(&name)?.epoch.0)
     }
 
     async fn carry_out(self, act: Act, key: String, caller: Caller) -> Result<Value, Refusal> {
-        // A leader of an older version does not look at the epoch that is expected.
+        // Check here too, because a leader of an older version ignores the expected epoch.
         if let Some(epoch) = self.epoch(&act.cluster).filter(|epoch| *epoch > act.epoch) {
             let why =
                 format!("{} is at epoch {epoch}, and the page showed {}", act.cluster, act.epoch);
@@ -164,7 +166,7 @@ impl Pages {
     }
 }
 
-/// Asks the leader for it.
+/// Sends the action to the leader.
 async fn done(api: &Within, act: Act, requested_by: String) -> Result<Value, Status> {
     let Act { deed, cluster, epoch: expect_epoch, dry_run, id: request_id } = act;
     let number = |operation: Option<v1::Operation>| operation.map(|operation| operation.id);
@@ -214,7 +216,7 @@ async fn done(api: &Within, act: Act, requested_by: String) -> Result<Value, Sta
                 "operation": number(answer.operation),
             }))
         }
-        // These have no check of their own: what they do is said by the page.
+        // Pause and resume have no dry run in the API. The UI describes their effect itself.
         Deed::Pause { .. } | Deed::Resume if dry_run => Ok(json!({ "problems": [] })),
         Deed::Pause { minutes } => {
             let until = api.wall().0.saturating_add(minutes.saturating_mul(60_000));
@@ -238,7 +240,7 @@ fn refusal(status: u16, why: impl Into<String>, todo: impl Into<String>) -> Refu
     Refusal { status, why: why.into(), todo: todo.into() }
 }
 
-/// What the API refused, for a browser.
+/// Converts a gRPC error to a web UI error.
 fn refused(status: &Status) -> Refusal {
     let code = match status.code() {
         Code::InvalidArgument => 400,

@@ -1,5 +1,6 @@
-//! The proxy of the node: a process of its own, so that neither a flood of clients nor a want of memory
-//! touches a lease. It is started again when it ends, and goes on while the daemon is away.
+//! Supervises the node's proxy process and issues its certificate. The proxy is a separate process,
+//! so that a flood of clients or memory exhaustion cannot affect a lease. It is restarted when it
+//! exits, and keeps running while the daemon is down.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,11 +14,11 @@ use tracing::warn;
 
 use crate::child;
 
-/// How often is looked whether the secret that certificates are made of is another one.
+/// Interval between checks of whether a new secret requires a new certificate.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 
-/// Keeps the proxy running until everything on this node is to stop. Where only the daemon ends it goes on:
-/// the next daemon starts another one, which takes over the ports.
+/// Keeps the proxy running until the whole node is stopped. If only the daemon exits, the proxy
+/// keeps running, and the next daemon starts a new one that takes over its ports.
 pub(super) async fn keep(
     config: &Config,
     identity: Identity,
@@ -26,14 +27,15 @@ pub(super) async fn keep(
     if !config.has_role(Role::Proxy) {
         return;
     }
-    // It finds its certificate there, unless the disk is slow.
+    // Write the certificate before the proxy starts, but do not wait for a slow disk.
     let certifier = Certifier::new(config, identity);
     let _ = timeout(child::PAUSE_MIN, certifier.write()).await;
     tokio::spawn(certifier.run());
     child::keep("proxy", &config.file, stopping).await;
 }
 
-/// Makes the certificate that the proxy shows to its clients, by the authority that vouches for the servers too.
+/// Issues the certificate that the proxy presents to its clients, from the same CA as the
+/// PostgreSQL servers' certificates.
 #[derive(Clone)]
 struct Certifier {
     file: PathBuf,
@@ -74,8 +76,8 @@ impl Certifier {
         }
     }
 
-    /// Writes certificate and key into one file, so that they always belong together. One that was made for the same
-    /// stays.
+    /// Writes the certificate and the key to one file, so that they always match. An existing
+    /// certificate for the same names and CA is kept.
     fn write_by(&self, keys: &Keys) -> Result<(), String> {
         let (file, authority) = (self.file.with_file_name(daemon::AUTHORITY), keys.authority());
         if small_file::read(&file).ok().flatten().as_ref() != Some(&authority) {

@@ -1,9 +1,10 @@
-//! The secret that the nodes share, and how it is changed while they run.
+//! The shared secret of the nodes, and its online rotation.
 //!
-//! The operator writes the new one into `secret_file` on every node, in any order. From then on a node
-//! accepts both, and shows each other node one that it knows. Once every node has proven to the leader
-//! that it has the new one, that is agreed on as the only one, and the former opens nothing any more.
-//! The one in use is kept beside the data, so that a restart in between still has it.
+//! The operator writes the new secret to `secret_file` on every node, in any order. From then on a
+//! node accepts both, and presents to each peer one that the peer knows. Once every node has proven
+//! to the leader that it has the new secret, that one is committed as the only one and the old one
+//! is rejected. The active secret is saved in the data directory, so that it survives a restart
+//! during the rotation.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -28,15 +29,15 @@ use tracing::{info, warn};
 use crate::alarms::NodeAlarms;
 use crate::view::Taken;
 
-/// How often `secret_file` is looked at.
+/// Interval between reads of `secret_file`.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// How often the leader looks whether all nodes have the new one.
+/// Interval at which the leader checks whether all nodes have the new secret.
 const AGREE_EVERY: Duration = Duration::from_secs(1);
-/// How long a leader must have led until what it has not heard counts.
+/// Time that a new leader collects handshakes before it acts on them.
 const LISTEN: Duration = Duration::from_secs(5);
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(3);
 
-/// What the node `name` shows by them.
+/// Builds the credentials of node `name` from these secrets.
 pub(super) fn identity(secrets: &Secrets, name: &str) -> Result<Identity, quorate_net::Error> {
     let seed = |secret: &&Secret| Seed {
         id: secrets.id(secret),
@@ -50,31 +51,31 @@ pub(super) fn identity(secrets: &Secrets, name: &str) -> Result<Identity, quorat
     Ok(Identity::of_tokens(&secrets.control_plane, tokens)?.with_keys(keys))
 }
 
-/// Looks after the secrets of a node.
+/// Task that keeps a node's credentials in sync with `secret_file` and the committed secret.
 pub(super) struct Keeper {
     pub(super) config: Config,
     pub(super) identity: Identity,
     pub(super) alarms: NodeAlarms,
-    /// What of the node's members is made of the secret.
+    /// Each member's credentials derived from the secret.
     pub(super) keyrings: Vec<(Member, Keyring)>,
-    /// Where others learn of a change.
+    /// Publishes changes to other tasks.
     pub(super) secrets: Sender<Arc<Secrets>>,
 }
 
-/// What the file holds, once it was looked at.
+/// A pending read of `secret_file`.
 type Looking = Pin<Box<dyn Future<Output = Option<Result<Secret, Problem>>> + Send>>;
 
-/// A look at the file, some time later.
+/// Reads the file after the poll interval.
 fn look(file: PathBuf) -> Looking {
     Box::pin(async move {
         tokio::time::sleep(LOOK_EVERY).await;
-        // A disk that hangs is waited for here, beside everything else.
+        // Read on a blocking thread, so that a hung disk delays nothing else.
         tokio::task::spawn_blocking(move || Secret::load(&file)).await.ok()
     })
 }
 
 impl Keeper {
-    /// Follows the file and what is agreed on until the node ends.
+    /// Watches `secret_file` and the replicated state until the node exits.
     pub(super) async fn run(self, mut view: Receiver<Arc<View>>) {
         let mut secrets = (*self.secrets.subscribe().get()).clone();
         self.keep(&secrets);
@@ -119,14 +120,14 @@ impl Keeper {
         }
     }
 
-    /// Goes on with these where they are others.
+    /// Switches to `next` if it differs from the current secrets.
     fn follow(&self, secrets: &mut Secrets, next: Secrets) {
         if *secrets == next {
             return;
         }
         match identity(&next, self.config.node.name.as_str()) {
             Ok(identity) => self.identity.change(&identity),
-            // Names that could stand in a certificate once still can.
+            // Not expected: the names were already valid in a certificate before.
             Err(error) => return warn!(%error, "the secret is not taken over"),
         }
         match (secrets.change(), next.change()) {
@@ -141,7 +142,7 @@ impl Keeper {
         self.secrets.send_replace(Arc::new(secrets.clone()));
         let (config, identity) = (self.config.clone(), self.identity.clone());
         let (keyrings, secrets) = (self.keyrings.clone(), secrets.clone());
-        // Password files are read.
+        // This reads password files, so it may block.
         tokio::task::spawn_blocking(move || {
             for (member, keyring) in &keyrings {
                 renew(&config, member, keyring, &secrets, &identity);
@@ -157,7 +158,7 @@ impl Keeper {
 
     fn keep(&self, secrets: &Secrets) {
         let (secrets, data_dir) = (secrets.clone(), self.config.node.data_dir.clone());
-        // Where it is lost, a restart takes the one of the file.
+        // If saving fails, a restart falls back to `secret_file`.
         tokio::task::spawn_blocking(move || {
             if let Err(error) = secrets.write(&data_dir) {
                 warn!(%error, "the secret in use is not kept");
@@ -174,7 +175,7 @@ impl Keeper {
     }
 }
 
-/// Gives a member what is made of these secrets.
+/// Derives a member's passwords and server certificate from the secrets, and updates its keyring.
 pub(super) fn renew(
     config: &Config,
     member: &Member,
@@ -201,7 +202,7 @@ pub(super) fn renew(
     }
 }
 
-/// Nodes that have not proven yet to this one that they have this secret.
+/// Returns the nodes that have not yet proven to this node that they have this secret.
 pub(super) fn lacking(view: &View, met: &Met, secret: u64) -> Vec<String> {
     let controllers = view.controllers.iter().chain(&view.learners).map(|c| c.name.as_str());
     let members = view.state.clusters.values().flat_map(|cluster| cluster.members.values());
@@ -210,13 +211,13 @@ pub(super) fn lacking(view: &View, met: &Met, secret: u64) -> Vec<String> {
     lacks.map(str::to_owned).collect()
 }
 
-/// The nodes that a change of the secret waits for; `None` where it is not changed. As this node knows
-/// it: the leader has heard of all.
+/// Returns the nodes that a rotation is waiting for, or `None` if none is in progress. Only the
+/// leader has contact with all nodes, so the list is accurate only there.
 pub(super) fn waits_for(secrets: &Secrets, view: &View, met: &Met) -> Option<Vec<String>> {
     secrets.change().then(|| lacking(view, met, secrets.id(&secrets.wanted)))
 }
 
-/// While this node leads, puts the new secret into force once every node has it.
+/// On the leader, commits the new secret once every node has it.
 pub(super) async fn agree(
     part: Receiver<Taken>,
     view: Receiver<Arc<View>>,
@@ -234,7 +235,7 @@ pub(super) async fn agree(
         let names = known.names.expose().to_owned();
         let secret = match (waits, seen.state.access.secret.is_some()) {
             _ if !leads => continue,
-            // From now on another one may come.
+            // Commit the initial secret, which enables rotation.
             (_, false) => SecretInForce { id: known.id(&known.used), names, bridge: String::new() },
             (Some(waits), _) if waits.is_empty() => {
                 let bridge = identity.keys().and_then(|keys| keys.bridge().map(str::to_owned));

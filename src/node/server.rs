@@ -1,4 +1,4 @@
-//! The server of a node: one, with everything that this node answers.
+//! The node's single gRPC server, which hosts all its services.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,10 +17,11 @@ use crate::Error;
 use crate::alarms::NodeAlarms;
 use crate::view::Taken;
 
-/// Pause before a port that could not be had is tried again.
+/// Delay before retrying a port that could not be bound.
 const BIND_AGAIN: Duration = Duration::from_secs(5);
 
-/// Where the controller of the node is while it takes part in the group, and its services.
+/// Slots for the running controller and its services. They are filled while it participates in the
+/// Raft group.
 pub(super) struct Fronts {
     pub(super) part: quorate_host::watch::Sender<Taken>,
     pub(super) peers: Place<quorate_raft::Service<BootRuntime>>,
@@ -29,19 +30,19 @@ pub(super) struct Fronts {
 }
 
 impl Fronts {
-    /// No part is taken, for this reason.
+    /// Creates empty slots, with the reason why no controller is running.
     pub(super) fn new(why: &str) -> Self {
         let part = quorate_host::watch::Sender::new(Err(why.to_owned()));
         Self { part, peers: Place::default(), agents: Place::default() }
     }
 
-    /// From now on this part is taken, or none for that reason.
+    /// Publishes the running controller, or the reason why there is none.
     pub(super) fn take(&self, part: Taken) {
         drop(self.part.send_replace(part));
     }
 
-    /// All that the node answers: others, and over `source` the API. `promises` are the answers of its
-    /// agent to other agents, where it has one.
+    /// Builds the routes for the internal services and for the public API on top of `source`.
+    /// `promises` handles requests from other agents, if the node runs an agent.
     pub(super) fn services(
         &self,
         config: &Config,
@@ -58,8 +59,8 @@ impl Fronts {
     }
 }
 
-/// Serves until the node ends. Without a `listener` the port is waited for: one that is taken is an
-/// alarm, and no reason for a primary here to end, since its own lease needs nobody to reach this node.
+/// Serves gRPC until the node shuts down. Without a `listener`, binding is retried. A port in use
+/// raises an alarm but does not stop a local primary, whose lease needs no incoming connections.
 pub(super) async fn serve(
     services: Routes,
     address: String,
@@ -94,7 +95,8 @@ pub(super) async fn serve(
     }
 }
 
-/// Serves callers on this machine until the node ends. Without the socket they come by the port.
+/// Serves local clients on the Unix socket until the node shuts down. If the socket cannot be
+/// created, they use the TCP port.
 pub(super) async fn serve_machine(
     services: Routes,
     path: PathBuf,

@@ -1,4 +1,5 @@
-//! What the API may ask of the node.
+//! Implements the API's `Source` trait, through which the API reads the node's state and proposes
+//! commands.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -31,12 +32,12 @@ use crate::machine::Machine;
 use crate::secret;
 use crate::view::{Taken, leader};
 
-/// How long a proposal may take.
+/// Timeout for a Raft proposal.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(5);
-/// How long a read barrier may take.
+/// Timeout for a read barrier.
 const BARRIER_DEADLINE: Duration = Duration::from_secs(2);
 
-/// The node, as the API sees it: what it knows, and the controller while that takes part.
+/// The API's access to the node: its view, and its controller while that is running.
 pub(super) struct NodeSource {
     view: Receiver<Arc<View>>,
     part: Receiver<Taken>,
@@ -44,7 +45,7 @@ pub(super) struct NodeSource {
     clock: Arc<BootClock>,
     identity: Identity,
     secrets: Receiver<Arc<Secrets>>,
-    /// Connections by which calls are passed on.
+    /// Connections for forwarding calls to other nodes.
     others: quorate_net::Calls<()>,
     logs: Logs,
     machine: Machine,
@@ -65,7 +66,8 @@ impl NodeSource {
         Self { view, part, join_terms, clock, identity, secrets, others, logs, machine, proxies }
     }
 
-    /// Proposes what a caller of the API asks for, with who he is where all nodes know of that.
+    /// Proposes a command for an API caller. The caller's identity is included if the feature level
+    /// supports it.
     async fn ask(&self, proposal: Proposal) -> Result<Reply, ProposeError> {
         let raft = self.raft()?;
         let caller =
@@ -89,11 +91,11 @@ impl NodeSource {
         Ok(reply)
     }
 
-    /// Waits until the view has what is applied here now, so that whoever has changed something, or has
-    /// made sure of what he reads, finds it there.
+    /// Waits until the view includes everything applied on this node so far, so that a caller sees
+    /// its own write or the state after its read barrier.
     async fn shown(&self, raft: &Raft) {
         let index = raft.applied().get().index;
-        // Without a writer there is nothing to wait for.
+        // If the view's writer has stopped, there is nothing to wait for.
         drop(self.view.clone().wait_for(|view| view.index >= index).await);
     }
 
@@ -242,7 +244,7 @@ impl Source for NodeSource {
     }
 }
 
-/// The times of this node, which a new one has to have as well.
+/// Returns this node's timing settings, which a joining node must share.
 fn join_terms(config: &Config) -> JoinTerms {
     let map = |pairs: &[(&str, u64)]| pairs.iter().map(|(k, v)| ((*k).to_owned(), *v)).collect();
     let (raft, timing) = (&config.raft, &config.timing);

@@ -1,6 +1,6 @@
-//! `hanode stop`: ends a node's members and its daemon, whether the daemon is alive or not.
+//! `hanode stop`: stops a node's members and its daemon, whether or not the daemon is alive.
 
-// It waits on the real machine.
+// Uses real time and is never simulated.
 #![allow(clippy::disallowed_methods)]
 
 use std::path::PathBuf;
@@ -14,46 +14,24 @@ use quorate_config::Config;
 use quorate_host::clock::boot_now;
 use quorate_proxy::daemon;
 
-/// How often the daemon is looked at.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// Why something is still running.
+/// Why the node was not stopped completely.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The daemon did not end in time.
     #[error("hanode (process {pid}) is still running after {seconds} s; look at its log")]
-    StillRunning {
-        /// Its process.
-        pid: i32,
-        /// How long was waited.
-        seconds: u64,
-    },
-    /// The daemon cannot be told.
+    StillRunning { pid: i32, seconds: u64 },
     #[error("hanode (process {pid}) cannot be signalled: {source}")]
-    Signal {
-        /// Its process.
-        pid: i32,
-        /// Why.
-        source: Errno,
-    },
-    /// The lock file makes no sense.
+    Signal { pid: i32, source: Errno },
     #[error("{path} is locked, but names no process")]
-    Lock {
-        /// Which.
-        path: PathBuf,
-    },
-    /// A process tree whose daemon is gone could not be ended.
+    Lock { path: PathBuf },
+    /// An orphaned process tree could not be terminated.
     #[error("{member}: {source}")]
-    Tree {
-        /// Whose.
-        member: String,
-        /// Why.
-        source: quorate_guard::ProofError,
-    },
+    Tree { member: String, source: quorate_guard::ProofError },
 }
 
-/// Asks the daemon to stop everything and waits for its end; then ends what a daemon that is gone
-/// left behind.
+/// Tells the daemon to stop everything and waits for it to exit, then terminates any orphaned
+/// processes.
 pub async fn stop(config: &Config, limit: Duration) -> Result<(), Error> {
     interrupt_and_wait(&config.node.data_dir.join("hanode.pid"), limit).await?;
     // A proxy outlives a daemon that was terminated or killed.
@@ -105,7 +83,7 @@ fn running(path: &std::path::Path) -> Result<Option<i32>, Error> {
     }
     let text = std::fs::read_to_string(path).unwrap_or_default();
     match text.trim().parse() {
-        // kill(2) takes 0 and negative numbers for groups of processes.
+        // kill(2) interprets 0 and negative numbers as process groups.
         Ok(pid) if pid > 0 => Ok(Some(pid)),
         _ => Err(Error::Lock { path: path.to_path_buf() }),
     }

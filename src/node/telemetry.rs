@@ -1,8 +1,7 @@
-//! What a program tells of its work.
+//! Logging and tracing.
 //!
-//! Owns where the log goes, the last lines of it, which the daemon keeps so that they can be read from
-//! anywhere, and traces for OpenTelemetry, which are compiled with the feature `otel` only. Imports the
-//! configuration for the format, and the domain for what a trace is made of.
+//! Sets up log output, keeps the most recent lines so that they can be read remotely, and exports
+//! OpenTelemetry traces (only with the `otel` feature).
 
 mod journal;
 mod journal_file;
@@ -16,10 +15,10 @@ use quorate_config::LogFormat;
 pub use traces::{Collector, trace};
 use tracing_subscriber::EnvFilter;
 
-/// What is logged where `HANODE_LOG` does not say it.
+/// Log filter used if `HANODE_LOG` is not set.
 const FILTER: &str = "info,openraft=error";
 
-/// From now on everything goes to standard error in this format, and into the journal.
+/// Initializes logging to standard error, in this format, and to the returned journal.
 pub fn start(format: LogFormat) -> Journal {
     let journal = Journal::default();
     let filter = EnvFilter::try_from_env("HANODE_LOG").unwrap_or_else(|_| EnvFilter::new(FILTER));

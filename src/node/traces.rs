@@ -1,4 +1,4 @@
-//! Sends each change of primary to a collector of OpenTelemetry, once it is over.
+//! Exports each completed failover or switchover as a trace to an OpenTelemetry collector.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,12 +11,13 @@ use tracing::{info, warn};
 
 use crate::telemetry::{Collector, trace};
 
-/// Where traces go, as every program of OpenTelemetry is told.
+/// The standard OpenTelemetry environment variable for the collector's URL.
 const ENDPOINT: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
-/// What was over for so long when this node began to lead was told by the leader before, in milliseconds.
+/// A failover that completed longer ago than this is assumed to have been exported by the previous
+/// leader, in milliseconds.
 const OLD_MS: u64 = 30_000;
 
-/// Follows what this node knows for ever. Only the leader sends.
+/// Watches the node's view and exports new failovers. Only the leader sends them.
 pub(super) async fn send(mut view: Receiver<Arc<View>>) {
     let Ok(url) = std::env::var(ENDPOINT) else { return };
     let collector = match Collector::parse(&url) {

@@ -1,4 +1,4 @@
-//! The one task that writes what this node knows.
+//! The single task that builds and publishes the node's view.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,25 +16,28 @@ use quorate_types::BootTime;
 
 use crate::Raft;
 
-/// How old the view gets at most. Agreed state, roles, and what the agent is told are in it at once;
-/// the leader's memory and the contacts between controllers tell of no changes, so they are looked at.
+/// Maximum age of the view. Changes to the replicated state, the Raft role and the agent's snapshot
+/// appear immediately. The leader's observations and the contacts between controllers have no
+/// change notification, so they are polled.
 const AGE_MAX: Duration = Duration::from_millis(100);
-/// What the leader has seen of a thousand clusters takes milliseconds to copy. That is done so seldom that it
-/// takes a fiftieth of a core at most, and as often as this in any case.
+/// Copying the leader's observations of a thousand clusters takes milliseconds. The interval
+/// between copies is this many times the duration of a copy, which limits it to a fiftieth of a
+/// core, but never longer than `COPY_AGE_MAX`.
 const COPY_SHARE: u32 = 50;
 const COPY_AGE_MAX: Duration = Duration::from_millis(500);
 
-/// The part that the controller takes in the group, from a start of its store on.
+/// Handles to the controller while it participates in the Raft group. They are replaced whenever
+/// the store is reopened.
 #[derive(Clone)]
 pub(super) struct Part {
     pub(super) raft: Raft,
     pub(super) memory: Arc<Memory>,
 }
 
-/// That part, or why none is taken.
+/// The running controller, or the reason why there is none.
 pub(super) type Taken = Result<Part, String>;
 
-/// What the agent of the node shows.
+/// Accessors for the state of the node's agent.
 #[derive(Clone)]
 pub(super) struct Shown {
     pub(super) told: watch::Receiver<Arc<Snapshot>>,
@@ -43,27 +46,27 @@ pub(super) struct Shown {
     pub(super) observe: quorate_agent::Observe,
 }
 
-/// Writes the view of a node.
+/// Builds and publishes the node's view.
 pub(super) struct Writer<C> {
     clock: Arc<C>,
     part: watch::Receiver<Taken>,
     agent: Option<Shown>,
     view: watch::Sender<Arc<View>>,
-    /// When the members of the node were looked at.
+    /// When the local members were last polled.
     looked: BootTime,
-    /// When the leader's memory is copied again.
+    /// When the leader's observations are next copied.
     copy_at: BootTime,
 }
 
 impl<C: Clock> Writer<C> {
-    /// A writer whose first view is written.
+    /// Creates the writer and publishes the first view.
     pub(super) fn new(
         config: &Config,
         clock: Arc<C>,
         part: watch::Receiver<Taken>,
         agent: Option<Shown>,
     ) -> Self {
-        // Who votes is in the log; before that is known, it is who is configured.
+        // The voters come from the Raft log. Until it is available, use the configured controllers.
         let configured = config.controllers.iter().map(|c| Controller {
             id: c.id,
             name: c.name.to_string(),
@@ -83,15 +86,15 @@ impl<C: Clock> Writer<C> {
         writer
     }
 
-    /// Follows the view.
+    /// Subscribes to the view.
     pub(super) fn view(&self) -> watch::Receiver<Arc<View>> {
         self.view.subscribe()
     }
 
-    /// Writes until the future is dropped.
+    /// Updates the view until the future is dropped.
     pub(super) async fn run(mut self) {
         loop {
-            // Marked as seen before it is looked at, so that nothing is missed.
+            // Mark the values as seen before reading them, so that no change is missed.
             let part = self.part.borrow_and_update().clone().ok();
             let raft = part.map(|Part { raft, .. }| (raft.applied(), raft.role(), raft.fitness()));
             let mut raft = raft.map(|(a, r, f)| (seen(a), seen(r), seen(f)));
@@ -111,7 +114,7 @@ impl<C: Clock> Writer<C> {
         }
     }
 
-    /// Whoever follows the view hears of news, and not of what has merely grown older.
+    /// Publishes a new view. Subscribers are woken only if the state or the leadership changed.
     fn write(&mut self) {
         let view = Arc::new(self.look());
         self.view.send_if_modified(|held| {
@@ -135,7 +138,7 @@ impl<C: Clock> Writer<C> {
         let known = before.agent.as_ref();
         let agent = self.agent.as_ref().map(|agent| agent_view(agent, known, now, due));
         let (index, state) = match (raft.map(|raft| raft.applied().get()), &agent) {
-            // A store that was opened anew applies what is known already.
+            // A reopened store replays entries that the view already has, so never go back.
             (Some(applied), _) if applied.index >= before.index => {
                 (applied.index, applied.state.clone())
             }
@@ -197,7 +200,7 @@ fn seen<T>(mut receiver: watch::Receiver<T>) -> watch::Receiver<T> {
 
 fn leadership(raft: &Raft) -> Leadership {
     let role = raft.role().get();
-    // A leader that cannot lead may have been deposed long ago: it does not speak for the group.
+    // An unfit leader may have been deposed long ago, so it is not shown as the leader.
     let fit = !role.is_leader || raft.is_fit();
     let known = if role.is_leader { role.leader } else { raft.known_leader() };
     Leadership {
@@ -209,13 +212,13 @@ fn leadership(raft: &Raft) -> Leadership {
     }
 }
 
-/// The leader, as the view shows it.
+/// Converts the Raft leader to its entry in the view.
 pub(super) fn leader(quorate_raft::Leader { id, peer }: quorate_raft::Leader) -> Controller {
     let Peer { name, address } = peer;
     Controller { id, name, address, is_leader: true, ..Controller::default() }
 }
 
-/// Some members of the Raft group, with what this node knows of them.
+/// Builds the view's entries for these Raft members, with their replication metrics.
 fn members(
     numbers: &quorate_raft::Metrics,
     members: &BTreeMap<u64, Peer>,
@@ -235,7 +238,7 @@ fn members(
 
 fn agent_view(agent: &Shown, before: Option<&AgentView>, now: BootTime, due: bool) -> AgentView {
     let told = agent.told.get();
-    // Each answer of a leader is another one, whether or not it has news.
+    // Every response from the leader creates a new snapshot, even if nothing changed.
     let heard = match before {
         Some(before) if Arc::ptr_eq(&before.told, &told) => before.heard,
         _ => (told.index > 0).then_some(now),
@@ -247,7 +250,7 @@ fn agent_view(agent: &Shown, before: Option<&AgentView>, now: BootTime, due: boo
     AgentView { told, heard, leads: (agent.leads)(), members }
 }
 
-/// The agreed state of the clusters that the agent was told of, and its index.
+/// Builds the replicated state and its index from the agent's snapshot.
 fn of_clusters(told: &Snapshot, before: &View) -> (u64, Arc<ControlState>) {
     let known = before.agent.as_ref().map(|agent| (agent.told.generation, agent.told.index));
     if known == Some((told.generation, told.index)) {
@@ -301,7 +304,7 @@ mod tests {
         assert_eq!((seen.index, seen.state.cluster(&main)), (7, Some(&*state)));
         let heard = seen.agent.as_ref().unwrap().heard.unwrap();
 
-        // No news: nobody is woken, and the view is younger all the same.
+        // Without a change no subscriber is woken, but the view's timestamp still advances.
         tell();
         writer.write();
         assert!(!view.has_changed());

@@ -1,13 +1,13 @@
 //! Compiles every `.proto` file under `proto/` to Rust, without `protoc`.
 //!
-//! Leaves in `OUT_DIR`: one file a package, `packages.rs` that includes them as modules, and
+//! It writes to `OUT_DIR` one file per package, `packages.rs`, which includes them as modules, and
 //! `descriptors.bin` for the reflection service.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-/// Package of the public API. Its messages are also written as JSON, by `hactl`.
+/// Package of the public API. `hactl` also prints its messages as JSON.
 const PUBLIC: &str = "quorate.v1";
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -52,7 +52,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// The function in `mod.rs` that writes an enum of the public API as text.
+/// Returns the path of the function that serializes this public enum as text.
 fn writer(type_name: &str) -> String {
     let name = type_name.rsplit('.').next().unwrap_or(type_name);
     let mut snake = String::new();
@@ -65,7 +65,7 @@ fn writer(type_name: &str) -> String {
     format!("crate::text::{snake}")
 }
 
-/// Adds every `.proto` file under `dir`, and tells cargo to watch each directory on the way.
+/// Collects every `.proto` file under `dir`, and tells Cargo to watch each file and directory.
 fn collect(dir: &Path, files: &mut Vec<PathBuf>) -> std::io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();

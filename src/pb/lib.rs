@@ -1,7 +1,7 @@
-//! Generated protobuf code, and the little that is written by hand around it.
+//! Generated protobuf and gRPC code, with a few handwritten helpers.
 //!
-//! Owns the modules that `build.rs` makes of `proto/` ([`v1`] is the public API), the text of its
-//! enums, and the envelope of error details.
+//! The build script generates the modules from `proto/`, and [`v1`] is the public API. The helpers
+//! format enums as text and encode error details.
 
 #[allow(missing_docs, clippy::all, clippy::disallowed_methods, clippy::disallowed_types)]
 mod generated {
@@ -13,8 +13,8 @@ pub use generated::quorate::*;
 /// Descriptors of every `.proto` file, for the reflection service.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
-/// Enums of the public API as short lower-case text, such as "promoting": the form of tables, JSON
-/// and YAML. A number that this version does not know becomes "unknown-" and the number.
+/// Formats the public API's enums as short lowercase text, such as "promoting", for tables, JSON
+/// and YAML. A number that this version does not know becomes "unknown-" followed by the number.
 pub mod text {
     use serde::Serializer;
 
@@ -24,9 +24,9 @@ pub mod text {
         ($($(#[$doc:meta])* $name:ident: $type:ident, $prefix:literal;)*) => {
             /// An enum of the public API.
             pub trait Text: TryFrom<i32> {
-                /// What all its values begin with in the `.proto` file.
+                /// Common prefix of the enum's values in the `.proto` file.
                 const PREFIX: &'static str;
-                /// The name in the `.proto` file.
+                /// Returns the value's name in the `.proto` file.
                 fn proto_name(&self) -> &'static str;
             }
             $(
@@ -84,12 +84,12 @@ pub mod text {
         proxy_outcome: ProxyOutcome, "PROXY_OUTCOME_";
     }
 
-    /// Writes an optional flag as a Boolean.
+    /// Serializes an optional flag as a Boolean, with `None` as false.
     pub fn absent_as_false<S: Serializer>(flag: &Option<bool>, out: S) -> Result<S::Ok, S::Error> {
         out.serialize_bool(flag.unwrap_or(false))
     }
 
-    /// The text of an enum's number.
+    /// Returns the text for an enum's numeric value.
     pub fn of<E: Text>(value: i32) -> String {
         let Ok(known) = E::try_from(value) else { return format!("unknown-{value}") };
         let name = known.proto_name();
@@ -97,29 +97,28 @@ pub mod text {
     }
 }
 
-/// Error details as every gRPC program knows them: what `grpc-status-details-bin` holds.
+/// Standard gRPC error details, as carried in `grpc-status-details-bin`.
 pub mod details {
     use prost::Message;
 
     use crate::v1::ErrorInfo;
 
-    /// `google.rpc.Status` of googleapis, which is small enough not to be fetched.
+    /// `google.rpc.Status` from googleapis, defined here because it is too small to justify a
+    /// dependency.
     #[derive(Clone, PartialEq, Message)]
     pub struct Status {
-        /// The gRPC code.
+        /// The gRPC status code.
         #[prost(int32, tag = "1")]
         pub code: i32,
-        /// The message of the status.
         #[prost(string, tag = "2")]
         pub message: String,
-        /// The details.
         #[prost(message, repeated, tag = "3")]
         pub details: Vec<prost_types::Any>,
     }
 
     const TYPE_URL: &str = "type.googleapis.com/quorate.v1.ErrorInfo";
 
-    /// The bytes of a `google.rpc.Status` with `infos` as details.
+    /// Encodes a `google.rpc.Status` with `infos` as its details.
     pub fn encode(code: i32, message: &str, infos: &[ErrorInfo]) -> Vec<u8> {
         let details = infos
             .iter()
@@ -128,8 +127,8 @@ pub mod details {
         Status { code, message: message.to_owned(), details }.encode_to_vec()
     }
 
-    /// The details of ours in a `google.rpc.Status`; empty where there are none, or the bytes are
-    /// something else.
+    /// Decodes Quorate's error details from a `google.rpc.Status`. Returns an empty list if there
+    /// are none or the bytes are invalid.
     pub fn decode(bytes: &[u8]) -> Vec<ErrorInfo> {
         let Ok(status) = Status::decode(bytes) else { return Vec::new() };
         let ours = status.details.into_iter().filter(|d| d.type_url == TYPE_URL);

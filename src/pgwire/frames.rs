@@ -1,27 +1,30 @@
-//! The messages after the first packet, read where they lie: a byte that says what one is, its length,
-//! its content (PostgreSQL manual, section 55.2).
+//! In-place framing of the messages that follow the startup packet: type byte, length and body
+//! (PostgreSQL manual, section 55.2).
 //!
-//! What passes is not copied, and only what matters is looked into. A message that matters, or a head, of
-//! which a part has not come yet waits for the rest: nobody can use a part of it anyway.
+//! Forwarded messages are not copied, and only relevant ones are inspected. An incomplete header or
+//! relevant message is held until the rest arrives, since the receiver could not use a part of it
+//! anyway.
 
-/// The byte and the length.
+/// Size of a message header: type byte and length.
 pub const HEAD: usize = 5;
-/// Longest message that is waited for as a whole, in bytes; of longer ones so much of the beginning.
+/// Maximum number of bytes of one message that are buffered for inspection. Of a longer message,
+/// only this prefix is awaited.
 pub const WHOLE_MAX: usize = 8 * 1024;
-/// Longest message that PostgreSQL sends or takes, in bytes (`MaxAllocSize`).
+/// Maximum length of a PostgreSQL message, in bytes (`MaxAllocSize`).
 const LENGTH_MAX: usize = 0x3fff_ffff;
 
-/// A message with this content.
+/// Encodes a message.
 pub fn message(tag: u8, body: &[u8]) -> Vec<u8> {
     let length = (4 + body.len()) as u32;
     [&[tag][..], &length.to_be_bytes(), body].concat()
 }
 
-/// This is no stream of messages.
+/// A message header has an invalid length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Broken;
 
-/// The tag and the whole length of a message, by its head.
+/// Parses a header into the type byte and the total message size. `None` if the header is
+/// incomplete.
 pub fn head(bytes: &[u8]) -> Result<Option<(u8, usize)>, Broken> {
     let Some((tag, length)) =
         bytes.split_first().and_then(|(tag, rest)| Some((*tag, rest.first_chunk::<4>()?)))
@@ -34,31 +37,34 @@ pub fn head(bytes: &[u8]) -> Result<Option<(u8, usize)>, Broken> {
     }
 }
 
-/// Where a stream is between its messages.
+/// Tracks message boundaries in a byte stream.
 #[derive(Debug, Default)]
 pub struct Frames {
-    /// What is still to come of the message that passes.
+    /// Bytes still to come of the message being forwarded.
     passing: usize,
 }
 
-/// What to do with a message.
+/// Decision about a scanned message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// It goes on its way.
+    /// Forward the message.
     Pass,
-    /// It stays, and so does all that follows.
+    /// Hold back this message and all that follow.
     Stop,
 }
 
 impl Frames {
-    /// Whether the next byte begins a message.
+    /// Checks whether the next byte starts a message.
     pub fn is_between(&self) -> bool {
         self.passing == 0
     }
 
-    /// Shows each message that begins in `bytes` to `see`: its tag, its content as far as it is there, and
-    /// whether that is all of it, as it is where `matters` says so and it is not too long. Returns how many of the bytes may
-    /// go on; the others are to be there again the next time, before what follows them.
+    /// Calls `visit` for each message that starts in `bytes`, with its type, the available part of
+    /// its body, and whether that is complete. The body is complete if `needs_body` selects the
+    /// type and the message is not too long.
+    ///
+    /// Returns the number of bytes that may be forwarded. The next call must pass the remaining
+    /// bytes again, followed by new data.
     pub fn scan(
         &mut self,
         bytes: &[u8],
@@ -82,7 +88,8 @@ impl Frames {
     }
 }
 
-/// Where the first query ends, or the first batch, if all of it is there.
+/// Returns the end offset of the first simple query, function call or extended-protocol batch, if
+/// it is complete.
 pub fn batch(said: &[u8]) -> Option<usize> {
     let mut at = 0;
     loop {
@@ -121,8 +128,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 150, failure_persistence: None, ..<_>::default() })]
 
-        /// However a stream is cut, the same messages are seen, those that matter as a whole, and every
-        /// byte passes once and in order.
+        /// However the stream is split, the same messages are seen, the selected ones are complete,
+        /// and each byte is forwarded once and in order.
         #[test]
         fn cuts_change_nothing(
             messages in prop::collection::vec(

@@ -1,17 +1,16 @@
-//! What a client is told that is not served: an error in PostgreSQL's own form, which ends its session.
+//! ErrorResponse messages that the proxy itself sends to clients.
 //!
-//! The codes are those of the PostgreSQL manual, appendix A.
+//! The SQLSTATE codes are those of the PostgreSQL manual, appendix A.
 
 use std::fmt;
 
-/// An error that ends a session.
+/// An error that the proxy reports to a client. Most end the session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
     /// The SQLSTATE.
     pub code: &'static str,
-    /// What is wrong.
     pub message: String,
-    /// What the client can do; may be empty.
+    /// May be empty.
     pub hint: String,
 }
 
@@ -26,27 +25,27 @@ impl Refusal {
         Self { code, message: message.into(), hint: hint.into() }
     }
 
-    /// The client does not keep to the protocol.
+    /// The client violated the protocol.
     pub fn protocol(message: impl Into<String>) -> Self {
         Self::new("08P01", message, "")
     }
 
-    /// A protocol or a kind of connection that is not served here.
+    /// The protocol version or connection type is not supported.
     pub fn unsupported(message: impl Into<String>, hint: &str) -> Self {
         Self::new("0A000", message, hint)
     }
 
-    /// The client did not say who it is.
+    /// The startup message has no user name.
     pub fn nameless() -> Self {
         Self::new("28000", "no PostgreSQL user name specified in startup packet", "")
     }
 
-    /// The client does not know the password.
     pub fn password(user: &str) -> Self {
         Self::new("28P01", format!("password authentication failed for user \"{user}\""), "")
     }
 
-    /// The client does not encrypt, which it has to. `can` where it could.
+    /// The client did not use TLS, which is required. `has_certificate` says whether the proxy can
+    /// offer TLS.
     pub fn plain(can: bool) -> Self {
         let message = "this proxy takes encrypted connections only";
         let hint = match can {
@@ -56,61 +55,61 @@ impl Refusal {
         Self::new("28000", message, hint)
     }
 
-    /// The client could have bound its login to the connection, and was kept from it.
+    /// The client supports channel binding but was told that the proxy does not: a possible
+    /// downgrade attack.
     pub fn unbound() -> Self {
         let message =
             "the client can bind its login to the connection, and was told that this proxy cannot";
         Self::new("28000", message, "Somebody may stand between the two.")
     }
 
-    /// A limit of the proxy is reached.
+    /// A connection limit of the proxy is reached.
     pub fn full(message: String, hint: &str) -> Self {
         Self::new("53300", message, hint)
     }
 
-    /// No server can take the session now.
+    /// No server is available for the session.
     pub fn nobody(message: String) -> Self {
         Self::new("57P03", message, "Try again: the cluster heals by itself where it can.")
     }
 
-    /// The server of a session is not the right one any more.
+    /// The session's server is no longer the primary.
     pub fn over(message: String) -> Self {
         Self::new("57P01", message, "Connect anew: you are led to the new primary.")
     }
 
-    /// The server of a session that reads is no standby any more.
+    /// The server of a read-only session is no longer a standby.
     pub fn no_standby(message: String) -> Self {
         Self::new("57P01", message, "Connect anew: you are led to a standby.")
     }
 
-    /// The proxy ends.
     pub fn ending() -> Self {
         Self::new("57P01", "the proxy is being stopped", "Connect anew.")
     }
 
-    /// Nobody can say whether something was committed.
+    /// It is unknown whether the transaction committed.
     pub fn unknown(message: String) -> Self {
         let hint = "Check whether it was committed before you repeat it.";
         Self::new("08007", message, hint)
     }
 
-    /// A transaction is lost, and its session goes on.
+    /// The transaction was lost in a change of primary. The session continues.
     pub fn lost() -> Self {
         let message = "the primary has changed, and this transaction is lost";
         Self::new("40001", message, "Repeat the transaction.")
     }
 
-    /// A query was cancelled while it waited for a server.
+    /// A query was canceled while it waited for a server.
     pub fn cancelled() -> Self {
         Self::new("57014", "canceling statement due to user request", "")
     }
 
-    /// As a message of the protocol (PostgreSQL manual, section 55.8).
+    /// Encodes an ErrorResponse with severity `FATAL` (PostgreSQL manual, section 55.8).
     pub fn encode(&self) -> Vec<u8> {
         self.encode_as("FATAL")
     }
 
-    /// The same for an error after which the session goes on.
+    /// Encodes an ErrorResponse with severity `ERROR`, after which the session continues.
     pub fn encode_error(&self) -> Vec<u8> {
         self.encode_as("ERROR")
     }
@@ -126,7 +125,7 @@ impl Refusal {
         ];
         for (field, text) in fields.into_iter().filter(|(_, text)| !text.is_empty()) {
             body.push(field);
-            // A text ends where its first zero byte is.
+            // A zero byte would terminate the field early.
             body.extend(text.bytes().filter(|b| *b != 0));
             body.push(0);
         }
@@ -135,7 +134,7 @@ impl Refusal {
     }
 }
 
-/// The value of one field of an error message of a server.
+/// Returns one field of an ErrorResponse body.
 pub fn field(body: &[u8], wanted: u8) -> Option<&str> {
     let mut fields = body.split(|b| *b == 0).filter_map(|f| f.split_first());
     fields.find(|(kind, _)| **kind == wanted).and_then(|(_, text)| std::str::from_utf8(text).ok())

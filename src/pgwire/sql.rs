@@ -157,13 +157,13 @@ impl<'a> Iterator for Lexer<'a> {
     }
 }
 
-/// One lexer for each value of `standard_conforming_strings` that could make a difference.
+/// Returns one lexer for each value of `standard_conforming_strings` that could make a difference.
 pub fn readings(text: &[u8]) -> impl Iterator<Item = Lexer<'_>> {
     let count = if text.contains(&b'\\') { 2 } else { 1 };
     [false, true].into_iter().take(count).map(|escapes| Lexer::new(text, escapes))
 }
 
-/// The tokens of each reading that leaves no quote or comment open.
+/// Returns the tokens from each of those lexers that leaves no quote or comment open.
 pub fn valid_readings(text: &[u8]) -> impl Iterator<Item = Vec<Token<'_>>> {
     readings(text).filter_map(|mut lexer| {
         let tokens = lexer.by_ref().collect();

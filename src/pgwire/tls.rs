@@ -10,19 +10,22 @@ use rustls::crypto::{
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
 
-/// Key exchange that withstands quantum computers would need another library, which takes minutes to compile.
+/// Returns the TLS crypto provider. Post-quantum key exchange would need another library, which
+/// takes minutes to compile.
 #[allow(deprecated)]
 pub fn provider() -> Arc<CryptoProvider> {
-    // PostgreSQL before 18 takes P-256 alone: any other first would cost a round trip, and P-384 a millisecond too.
+    // PostgreSQL before 18 accepts only P-256. Offering another group first would cost a round
+    // trip, and P-384 an extra millisecond.
     let kx_groups =
         vec![ring::kx_group::SECP256R1, ring::kx_group::X25519, ring::kx_group::SECP384R1];
     Arc::new(CryptoProvider { kx_groups, ..ring::default_provider() })
 }
 
-/// Encrypts with whoever is there: by the login, or by the certificate, it is found out later who that is.
+/// Returns a TLS configuration that accepts any certificate. The peer is verified later, by channel
+/// binding or by its certificate.
 ///
 /// # Errors
-/// The library has no version of TLS that is safe.
+/// The TLS library supports no safe protocol version.
 pub fn encrypts_with_anybody() -> Result<ClientConfig, rustls::Error> {
     let provider = provider();
     let anybody = Arc::new(Anybody(provider.signature_verification_algorithms));
@@ -31,12 +34,13 @@ pub fn encrypts_with_anybody() -> Result<ClientConfig, rustls::Error> {
         .dangerous()
         .with_custom_certificate_verifier(anybody)
         .with_no_client_auth();
-    // Each connection is greeted anew: what a login is bound to holds for one alone.
+    // Every connection does a full handshake, because channel binding data is valid for one
+    // connection only.
     config.resumption = Resumption::disabled();
     Ok(config)
 }
 
-/// Takes every certificate: it is looked at later whose it is.
+/// Accepts every certificate. The server's identity is checked later.
 #[derive(Debug)]
 struct Anybody(WebPkiSupportedAlgorithms);
 

@@ -1,97 +1,97 @@
-//! The ways into the server of this machine, for our own sessions.
+//! Fallback roles and databases for the agent's own sessions on the local server.
 //!
-//! Owns that none of them is the only one: whatever SQL can take away, from a password to a whole
-//! database, a failover must not need. The first way is a role of our own without a password, which
-//! nobody but the user that we run as gets in as (`peer`, PostgreSQL manual, section 21.9). The
-//! second is the superuser with its password. Either is tried in several databases.
+//! A failover must not depend on anything that SQL can take away, from a password to a whole
+//! database, so there is always more than one way to log in. The first is our own passwordless
+//! role, which only our OS user may log in as (`peer`, PostgreSQL manual, section 21.9). The second
+//! is the superuser with its password. Both are tried in several databases.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::connect::Target;
 
-/// The role of our own sessions: a superuser without a password.
+/// Role for the agent's own sessions: a superuser without a password.
 pub const AGENT: &str = "quorate_agent";
-/// The map of `pg_ident.conf` that says who may be it.
+/// Name of the `pg_ident.conf` map that lists the OS users allowed to log in as the agent role.
 pub const MAP: &str = "quorate";
 
-/// The database that every server is made with, for sessions that need just any.
+/// Default database, for sessions that can use any database.
 pub const DATABASE: &str = "postgres";
-/// The next one that is there from the beginning.
+/// Fallback database that `initdb` also creates.
 const TEMPLATE: &str = "template1";
-/// So many databases are remembered, and tried where those two are gone.
+/// Maximum number of other databases remembered as fallbacks in case the default ones are dropped.
 const DATABASES_MAX: usize = 4;
 
-/// As whom.
+/// The role to log in as.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
-    /// The role of our own.
+    /// Our own passwordless role.
     Agent,
-    /// The superuser of the target.
+    /// The target's superuser, with its password.
     Login,
 }
 
-/// One way in.
+/// A role and database to try.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Way {
     pub role: Role,
     pub dbname: String,
 }
 
-/// Which ways there are, and what is known of them. Clones share what they know.
+/// The available login methods and a cache of what worked. Clones share the cache.
 #[derive(Debug, Clone, Default)]
 pub struct Access {
-    /// Major version of the server, whose settings differ; 0 where not known.
+    /// Major version of the server, which determines the available settings; 0 if unknown.
     major: u32,
-    /// `None` where only the target's login is tried, and only in its database.
+    /// `None` if only the target's own login and database are tried.
     known: Option<Arc<Mutex<Known>>>,
-    /// Whether no other database will do.
+    /// Whether only the target's database is acceptable.
     one_database: bool,
 }
 
 #[derive(Debug, Default, Clone)]
 struct Known {
-    /// Who was let in last, and is tried first.
+    /// The role that last logged in successfully. It is tried first.
     last: Option<Role>,
     databases: Vec<String>,
 }
 
-/// Which part of a way was refused.
+/// The part of a login method that the server rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Shut {
     Role,
     Database,
 }
 
-/// What the server's refusal of a session says of the way; `None` where another way would end in
-/// the same (PostgreSQL manual, appendix A).
+/// Maps the SQLSTATE of a rejected login to the part that caused it. Returns `None` if another
+/// login method would fail in the same way (PostgreSQL manual, appendix A).
 pub(super) fn shut(code: &str) -> Option<Shut> {
     match code {
-        // No such database, or one that takes no connections.
+        // The database does not exist or does not accept connections.
         "3D000" | "55000" => Some(Shut::Database),
-        // No password, no such role, none that may log in, or that may do what we have to.
+        // Wrong password, or a role that is missing, cannot log in or lacks privileges.
         "42501" => Some(Shut::Role),
         _ => code.starts_with("28").then_some(Shut::Role),
     }
 }
 
 impl Access {
-    /// All ways into a server of this major version.
+    /// Enables all login methods for a server of this major version.
     pub fn new(major: u32) -> Self {
         Self { major, known: Some(Arc::default()), one_database: false }
     }
 
-    /// The same for a server of another major version.
+    /// Returns a clone for a server of another major version.
     pub fn of(&self, major: u32) -> Self {
         Self { major, ..self.clone() }
     }
 
-    /// The same into one database only.
+    /// Returns a clone that does not fall back to other databases.
     pub fn into_one(&self) -> Self {
         Self { one_database: true, ..self.clone() }
     }
 
-    /// The same for a session that is held as the superuser with a password, where it gets in: what
-    /// is done to our own role takes the rights of that one's open sessions as well.
+    /// Returns a copy that tries the superuser's password first, for a long-lived session. Revoking
+    /// privileges from the agent role also affects that role's open sessions.
     pub fn by_password(&self) -> Self {
         let known = self.known().map(|known| Known { last: Some(Role::Login), ..known.clone() });
         Self { known: known.map(|known| Arc::new(Mutex::new(known))), ..self.clone() }
@@ -105,7 +105,7 @@ impl Access {
         self.known.as_ref().map(|known| known.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Remembers databases that take connections.
+    /// Remembers databases that accept connections.
     pub fn note_databases(&self, names: impl IntoIterator<Item = String>) {
         if let Some(mut known) = self.known() {
             let names = names.into_iter().filter(|n| n != DATABASE && n != TEMPLATE);
@@ -113,7 +113,7 @@ impl Access {
         }
     }
 
-    /// Remembers who was let in. Returns whether that is another one than before.
+    /// Remembers the role that logged in. Returns whether it differs from the previous one.
     pub(super) fn note(&self, role: Role) -> bool {
         let Some(mut known) = self.known() else { return false };
         known.last.replace(role).unwrap_or(Role::Agent) != role
@@ -121,7 +121,7 @@ impl Access {
 }
 
 impl Target {
-    /// All ways in, in the order in which they are tried.
+    /// Returns all login methods in the order in which they are tried.
     pub(super) fn ways(&self) -> Vec<Way> {
         let Some(known) = self.access.known() else {
             return vec![Way { role: Role::Login, dbname: self.dbname.clone() }];
@@ -129,7 +129,7 @@ impl Target {
         let mut databases = vec![self.dbname.clone()];
         if !self.access.one_database {
             databases.extend(known.databases.iter().cloned());
-            // The last resort: while anybody is in it, no database can be made.
+            // Last resort: `CREATE DATABASE` fails while a session is connected to `template1`.
             databases.push(TEMPLATE.to_owned());
         }
         let roles = match known.last {

@@ -1,8 +1,8 @@
-//! What a process and a disk do, as the kernel tells: `/proc/PID/stat`, `/proc/PID/status` and
+//! Process and disk activity counters from `/proc/PID/stat`, `/proc/PID/status` and
 //! `/sys/dev/block` (proc(5), and "iostats" of the kernel's block layer).
 //!
-//! Owns the reading of these files. None of them waits for what it describes: a process that hangs
-//! is looked at without hanging. `/proc/PID/cmdline` is not like that, and is never read here.
+//! Reading these files never blocks on the process or device, so a hung process can be inspected
+//! safely. `/proc/PID/cmdline` can block and is never read here.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -11,27 +11,26 @@ use std::{fs, io};
 
 use quorate_types::BootTime;
 
-/// A process at one time.
+/// A sample of one process's counters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Process {
-    /// Its state letter, as in `ps`.
+    /// State letter, as in `ps`.
     pub state: char,
-    /// Its start, in clock ticks since boot.
+    /// Start time in clock ticks since boot.
     pub started: u64,
-    /// Its processor time in clock ticks, and how often it got or left a processor: grows whenever
-    /// it runs.
+    /// CPU time in clock ticks plus the number of context switches. Grows whenever the process
+    /// runs.
     pub work: u64,
-    /// Its processor time alone.
+    /// CPU time in clock ticks.
     pub cpu: u64,
-    /// Its number in the innermost PID namespace.
+    /// PID in the innermost PID namespace.
     pub inner_pid: i32,
 }
 
-/// Looks at the process of this number; `None` where there is none, or one that is not
-/// PostgreSQL's.
+/// Samples a process. Returns `None` if it does not exist or is not a PostgreSQL process.
 ///
 /// # Errors
-/// The kernel does not tell us.
+/// Its files in `/proc` cannot be read or parsed.
 pub fn look(pid: i32) -> io::Result<Option<Process>> {
     let (Some(stat), Some(status)) = (read(pid, "stat")?, read(pid, "status")?) else {
         return Ok(None);
@@ -50,13 +49,13 @@ fn read(pid: i32, file: &str) -> io::Result<Option<String>> {
     }
 }
 
-/// Reads both files of a process; with whether it is one of PostgreSQL.
+/// Parses a process's `stat` and `status` files. The flag says whether it is a PostgreSQL process.
 pub fn parse(stat: &str, status: &str) -> Option<(Process, bool)> {
-    // The name may hold anything, also `)`.
+    // The command name may contain any character, including `)`.
     let (front, rest) = stat.rsplit_once(") ")?;
     let name = front.split_once('(')?.1;
     let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
-    // State is field 3 of all.
+    // `fields` starts at the state, which is field 3 in proc(5).
     let number = |field: usize| fields.get(field - 3)?.parse::<u64>().ok();
     let line = |name: &str| {
         let value = status.lines().find_map(|l| l.strip_prefix(name)?.strip_prefix(':'))?;
@@ -74,20 +73,20 @@ pub fn parse(stat: &str, status: &str) -> Option<(Process, bool)> {
     Some((process, matches!(name, "postgres" | "postmaster")))
 }
 
-/// The children of a process that has one thread.
+/// Returns the child PIDs of a single-threaded process.
 ///
 /// # Errors
-/// The kernel does not tell us, or the process is gone.
+/// The kernel does not provide the list, or the process has exited.
 pub fn children(pid: i32) -> io::Result<Vec<i32>> {
     let text = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children"))?;
     Ok(text.split_ascii_whitespace().filter_map(|pid| pid.parse().ok()).collect())
 }
 
-/// This instant in clock ticks since boot, rounded down, as [`Process::started`] is.
+/// Converts an instant to clock ticks since boot, rounded down like [`Process::started`].
 pub fn ticks(at: BootTime) -> u64 {
     static PER_SECOND: OnceLock<u64> = OnceLock::new();
     let per_second = *PER_SECOND.get_or_init(|| {
-        // SAFETY: integers only.
+        // SAFETY: `sysconf` takes and returns only integers.
         let n = unsafe { libc::sysconf(libc::_SC_CLK_TCK) };
         u64::try_from(n).ok().filter(|n| *n > 0).unwrap_or(100)
     });
@@ -95,7 +94,6 @@ pub fn ticks(at: BootTime) -> u64 {
     u64::try_from(ticks).unwrap_or(u64::MAX)
 }
 
-/// A block device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Device {
     major: u32,
@@ -103,18 +101,18 @@ pub struct Device {
 }
 
 impl Device {
-    /// The one that holds `path`; `None` where that is no single block device. It can wait for the
-    /// file system.
+    /// Returns the device that holds `path`, or `None` if that is not a single block device. May
+    /// block on the file system.
     ///
     /// # Errors
-    /// `path` cannot be looked at.
+    /// `stat` fails for `path`.
     pub fn of(path: &Path) -> io::Result<Option<Device>> {
         let dev = fs::metadata(path)?.dev();
         let device = Device { major: libc::major(dev), minor: libc::minor(dev) };
         Ok((device.major != 0).then_some(device))
     }
 
-    /// How many writes it has finished since boot. Waits for nothing.
+    /// Returns the number of writes completed since boot. Never blocks.
     pub fn writes(self) -> Option<u64> {
         let Device { major, minor } = self;
         let text = fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat")).ok()?;

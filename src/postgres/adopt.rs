@@ -1,8 +1,9 @@
-//! A data directory that was made by somebody else (PostgreSQL manual, sections 20.1 and 21.1).
+//! Adoption of an existing data directory that Quorate did not create (PostgreSQL manual, sections
+//! 20.1 and 21.1).
 //!
-//! Owns what is read of its configuration, wherever that lies, and how our users get into it: in
-//! single-user mode, with SCRAM verifiers, so that nobody has to tell a password. What the operator
-//! had is kept aside before anything is changed.
+//! Locates and reads its configuration, and creates our roles in single-user mode with SCRAM
+//! verifiers, so the operator need not supply a password. The original configuration is saved
+//! before anything is changed.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -24,48 +25,41 @@ mod aside;
 
 pub use aside::{clear_files, keep_aside};
 
-/// How long one page of WAL may take to be read.
+/// Timeout for reading one WAL page with `pg_waldump`.
 const WAL_DEADLINE: Duration = Duration::from_secs(10);
 const SINGLE_DEADLINE: Duration = Duration::from_secs(300);
-/// Deepest nesting of included files, as in PostgreSQL.
+/// Maximum nesting depth of included files, as in PostgreSQL.
 const DEPTH_MAX: usize = 10;
-/// Most files, and most bytes of them, that are read of one configuration.
+/// Maximum number of files, and their maximum total size, in one configuration.
 const FILES_MAX: usize = 1000;
 const BYTES_MAX: usize = 16 << 20;
 /// `max_replication_slots` of every member, unless the operator asks for more.
 const MANAGED_SLOTS: u64 = 32;
-/// The rules that a member gets when the operator has none.
+/// The `pg_hba.conf` rules that a member gets when the operator has configured none.
 const DEFAULT_RULES: [&str; 2] = ["local all all scram-sha-256", "host all all all scram-sha-256"];
 
-/// Why a data directory was not taken over.
+/// Errors from adopting a data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Single-user mode refused a statement.
+    /// A statement failed in single-user mode.
     #[error("the users could not be made: {message}")]
     Users {
-        /// What PostgreSQL said.
+        /// PostgreSQL's error message.
         message: String,
     },
-    /// A file cannot be read as configuration.
+    /// A configuration file cannot be read or parsed.
     #[error("{}: {why}", path.display())]
-    Conf {
-        /// The file.
-        path: PathBuf,
-        /// Why.
-        why: String,
-    },
-    /// A program failed.
+    Conf { path: PathBuf, why: String },
     #[error(transparent)]
     Run(#[from] os_user::Error),
     /// The server's signal file could not be set.
     #[error(transparent)]
     Start(#[from] Box<start::Error>),
-    /// A file operation failed.
     #[error(transparent)]
     File(#[from] files::Error),
 }
 
-/// Where the configuration of a server lies.
+/// Paths of a server's configuration files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Places {
     /// `postgresql.conf`.
@@ -74,34 +68,35 @@ pub struct Places {
     pub hba: PathBuf,
     /// `pg_ident.conf`.
     pub ident: PathBuf,
-    /// What is unclear about them, for a person.
+    /// Human-readable problems found while locating the files.
     pub problems: Vec<String>,
 }
 
-/// What a server was configured with.
+/// The existing configuration of a server that is being adopted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Found {
-    /// Settings that are the operator's.
+    /// The operator's settings to import.
     pub parameters: BTreeMap<String, String>,
-    /// Names of settings that are not taken over, with the reason.
+    /// Settings and rules that are not imported, each with the reason.
     pub left_out: Vec<String>,
-    /// Lines of `pg_hba.conf` that have the right form.
+    /// Well-formed lines of `pg_hba.conf`.
     pub hba: Vec<String>,
-    /// Lines of `pg_ident.conf` that have the right form.
+    /// Well-formed lines of `pg_ident.conf`.
     pub ident: Vec<String>,
-    /// What is unclear, for a person.
+    /// Human-readable problems with the configuration.
     pub problems: Vec<String>,
 }
 
 impl Found {
-    /// Leaves out the rules that have the form of those that we write for these users: of data that
-    /// was managed before.
+    /// Drops rules that match those we generate for these users. They occur in data that Quorate
+    /// managed before.
     pub fn leave_out_ours(&mut self, superuser: &str, replication: &str, rewind: &str) {
         let (left_out, ours) = (&mut self.left_out, "which Quorate writes by itself");
         self.hba.retain(|line| {
             let own = hba::is_ours(line, superuser, replication, rewind);
             if own {
-                // Its method is the last word: there is no option in it, and no password.
+                // Safe to show: the line ends with its method, so it has no options and no
+                // password.
                 left_out.push(format!("a rule of pg_hba.conf, {ours}: {line}"));
             }
             !own
@@ -110,27 +105,27 @@ impl Found {
     }
 }
 
-/// Bytes of a WAL page, and of the headers of pages and of a segment's first page
+/// Sizes in bytes of a WAL page, a page header, and the long header on a segment's first page
 /// (`access/xlog_internal.h`).
 const PAGE: u64 = 8192;
 const PAGE_HEADER: u64 = 24;
 const SEGMENT_HEADER: u64 = 40;
 
-/// Bytes of a checkpoint's record: its header, that of its data, and `CheckPoint`.
+/// Returns the size in bytes of a checkpoint record: record header, data header and `CheckPoint`.
 fn checkpoint_record(major: u32) -> u64 {
     let checkpoint = if major >= 19 { 96 } else { 88 };
     24 + 2 + checkpoint
 }
 
-/// Where the log of a server ends that was shut down cleanly: after its shutdown checkpoint, whose
-/// record begins at `checkpoint`. The control file has only where it begins, and a standby that has
-/// received all of it says where it ends.
+/// Returns the end of WAL of a cleanly shut down server: the end of the shutdown checkpoint record
+/// that starts at `checkpoint`. `pg_control` stores only the start, but a standby that received all
+/// WAL reports the end.
 pub fn end_of_checkpoint(checkpoint: Lsn, segment_bytes: u64, major: u32) -> Lsn {
     let (mut at, mut left) = (checkpoint.0, checkpoint_record(major));
     loop {
         let room = PAGE - at % PAGE;
         if left <= room {
-            // Records begin at multiples of 8.
+            // Records are 8-byte aligned.
             return Lsn((at + left).div_ceil(8) * 8);
         }
         left -= room;
@@ -139,9 +134,9 @@ pub fn end_of_checkpoint(checkpoint: Lsn, segment_bytes: u64, major: u32) -> Lsn
     }
 }
 
-/// Whether a record of `timeline` that is in `pg_wal` begins at `lsn` or later. The control file of a
-/// standby has how far it replayed, and it may have received more, which it would replay when it is
-/// started. A program that says something unexpected counts as yes.
+/// Checks whether `pg_wal` has a record of `timeline` that starts at or after `lsn`. A standby's
+/// `pg_control` shows only the replay LSN; it may have received more WAL, which it would replay at
+/// startup. Unexpected `pg_waldump` output counts as yes.
 pub async fn holds_wal_from(
     binaries: &Binaries,
     user: &OsUser,
@@ -159,9 +154,10 @@ pub async fn holds_wal_from(
     Ok(!output.stdout.trim().is_empty() || !output.stderr.lines().any(none))
 }
 
-/// The configuration of a data directory: in it, or where Debian keeps it, or where that says that
-/// its rules are (PostgreSQL manual, section 20.2). Whoever may write the configuration says which
-/// files these are: look with the rights of PostgreSQL's user ([`OsUser::act`]), as for [`read`].
+/// Locates the configuration of a data directory: inside it or in Debian's location, following
+/// `hba_file` and `ident_file` (PostgreSQL manual, section 20.2). Anyone who can write the
+/// configuration chooses these paths, so call this as the PostgreSQL OS user ([`OsUser::act`]),
+/// like [`read`].
 pub fn places(pgdata: &Path, machine: &Machine) -> Places {
     let own = pgdata.join("postgresql.conf");
     let mut unclear = Vec::new();
@@ -190,7 +186,7 @@ pub fn places(pgdata: &Path, machine: &Machine) -> Places {
         ident: dir.join("pg_ident.conf"),
         problems: unclear,
     };
-    // What cannot be read is told of by `read`.
+    // `read` reports read errors.
     let mut all = Settings::default();
     let _ = all.read(&places.main);
     let _ = all.read(&pgdata.join("postgresql.auto.conf"));
@@ -226,7 +222,7 @@ pub fn places(pgdata: &Path, machine: &Machine) -> Places {
     places
 }
 
-/// Reads the configuration. Values of settings that are ours are not looked at.
+/// Reads the configuration. Values of settings that Quorate manages are ignored.
 pub fn read(pgdata: &Path, places: &Places) -> Result<Found, Error> {
     let mut all = Settings::default();
     all.read(&places.main)?;
@@ -269,11 +265,11 @@ pub fn read(pgdata: &Path, places: &Places) -> Result<Found, Error> {
         let line = line.as_str();
         match quorate_config::hba_problem(line) {
             None => found.hba.push(line.to_owned()),
-            // Not shown: its options can hold a password.
+            // The line is not shown because its options can contain a password.
             Some((why, _)) => found.left_out.push(format!("a rule of pg_hba.conf that {why}")),
         }
     }
-    // A server runs without this one.
+    // `pg_ident.conf` is optional.
     let ident = files::read_if_exists(&places.ident)?.unwrap_or_default();
     for line in lines(&ident).into_iter().filter(|line| !line.starts_with(standalone::IDENT_MAP)) {
         match quorate_config::ident_problem(&line) {
@@ -284,7 +280,8 @@ pub fn read(pgdata: &Path, places: &Places) -> Result<Found, Error> {
     Ok(found)
 }
 
-/// The rules of a `pg_hba.conf`, without that of a restore and without a member's default rules.
+/// Returns the rules of a `pg_hba.conf`, except the rule added by a restore and a member's default
+/// rules.
 fn operator_rules(content: &[u8]) -> Vec<String> {
     let mut rules = lines(content);
     rules.retain(|rule| rule != standalone::HBA_RULE);
@@ -296,15 +293,15 @@ fn operator_rules(content: &[u8]) -> Vec<String> {
     rules
 }
 
-/// Lines that are no comments.
+/// Returns the lines that are neither blank nor comments.
 fn lines(content: &[u8]) -> Vec<String> {
     let text = String::from_utf8_lossy(content);
     let all = text.lines().map(str::trim).filter(|l| !l.is_empty() && !l.starts_with('#'));
     all.map(str::to_owned).collect()
 }
 
-/// The other libraries of a list that has that of repmgr in it. Where its package is gone, or was
-/// never there, PostgreSQL would not start with it.
+/// Removes repmgr from a library list. Returns `None` if it is not in the list. PostgreSQL would
+/// fail to start on a host without the repmgr package.
 fn without_repmgr(list: &str) -> Option<String> {
     let names = libraries::names(list);
     let others: Vec<&str> = names
@@ -315,7 +312,7 @@ fn without_repmgr(list: &str) -> Option<String> {
     (others.len() < names.len()).then(|| others.join(","))
 }
 
-/// Why a setting is not the operator's here, if so.
+/// Checks whether a setting can be imported. The error is the reason why not.
 fn kept(name: &str, value: &str) -> Result<(), String> {
     let off = ["off", "false", "no", "0"].contains(&value.to_ascii_lowercase().as_str());
     match name {
@@ -333,11 +330,12 @@ fn kept(name: &str, value: &str) -> Result<(), String> {
         "log_destination" | "logging_collector" | "log_directory" => {
             Err("logs go where hanode puts them".to_owned())
         }
-        // The data may have that many slots or subscriptions, and would not start with fewer.
+        // The data may have that many slots or subscriptions, and would not start with a lower
+        // limit.
         "max_replication_slots" if value.parse().is_ok_and(|slots: u64| slots > MANAGED_SLOTS) => {
             Ok(())
         }
-        // The cluster's own answer to the number of members.
+        // Quorate sizes these for the number of members.
         "max_wal_senders" | "max_replication_slots" => Err("it is managed".to_owned()),
         _ => match owned_reason(name).or_else(|| former_reason(name)) {
             Some(owned) => Err(owned.reason.to_owned()),
@@ -346,21 +344,20 @@ fn kept(name: &str, value: &str) -> Result<(), String> {
     }
 }
 
-/// Settings of files and of those that they include; the last one of a name counts.
+/// Settings from configuration files and their includes. The last occurrence of a name wins.
 #[derive(Debug, Default)]
 pub(super) struct Settings {
-    /// Values by name.
     pub values: BTreeMap<String, String>,
     /// Whether a member's generated file was included. Its values describe that member and are not in `values`.
     is_generated: bool,
-    /// The files that were included, with their contents.
+    /// Paths and contents of the included files.
     included: Vec<(PathBuf, Vec<u8>)>,
-    /// How many files were read, and how many bytes of them.
+    /// Number of files and of bytes read so far.
     read: (usize, usize),
 }
 
 impl Settings {
-    /// Reads a file and those that it includes. What was read before an error stays.
+    /// Reads a file and its includes. Settings read before an error are kept.
     pub fn read(&mut self, path: &Path) -> Result<(), Error> {
         self.read_nested(path, 0)
     }
@@ -420,7 +417,7 @@ impl Settings {
     }
 }
 
-/// Files of an `include_dir` in the order of PostgreSQL.
+/// Lists the files of an `include_dir` in the order in which PostgreSQL reads them.
 pub(super) fn conf_files(dir: &Path) -> Result<Vec<PathBuf>, Error> {
     let entries = std::fs::read_dir(dir).map_err(|e| files::Error::new("list", dir, e))?;
     let mut found: Vec<PathBuf> = entries
@@ -434,7 +431,7 @@ pub(super) fn conf_files(dir: &Path) -> Result<Vec<PathBuf>, Error> {
     Ok(found)
 }
 
-/// Name and value of a line; `None` where it has none.
+/// Parses a configuration line into name and value. Returns `None` for a blank line or a comment.
 pub(super) fn setting(line: &str) -> Result<Option<(String, String)>, &'static str> {
     let line = line.trim();
     if line.is_empty() || line.starts_with('#') {
@@ -457,7 +454,8 @@ pub(super) fn setting(line: &str) -> Result<Option<(String, String)>, &'static s
     Ok(Some((name.to_ascii_lowercase(), value)))
 }
 
-/// The value after its first quote. Quotes are doubled or have a backslash before them.
+/// Parses a quoted value, given the text after the opening quote. Embedded quotes are doubled or
+/// backslash-escaped.
 fn unquote(text: &str) -> Result<String, &'static str> {
     let mut value = String::new();
     let mut chars = text.chars().peekable();
@@ -480,8 +478,8 @@ fn unquote(text: &str) -> Result<String, &'static str> {
     Err("has a quote that is not closed")
 }
 
-/// Makes our users in the stopped data directory of a primary, or gives them our passwords.
-/// `superuser` is made where it is not there.
+/// Creates our roles, including the superuser, in a primary's stopped data directory. Roles that
+/// already exist get our passwords.
 pub async fn make_users(
     binaries: &Binaries,
     user: &OsUser,
@@ -529,14 +527,15 @@ fn slots_in_use(pgdata: &Path) -> u64 {
     slots.max(origins.map_or(0, |file| file.len() / ORIGIN_BYTES))
 }
 
-/// Parameters for single-user mode whose defaults the data forbids, or with which PostgreSQL would discard something.
+/// Returns overrides for single-user mode, for parameters whose defaults are incompatible with the
+/// data or would make PostgreSQL discard something.
 fn single_user_settings(
     control: &ControlData,
     parameters: &BTreeMap<String, String>,
     slots: u64,
     major: u32,
 ) -> BTreeMap<&'static str, String> {
-    // What a standby must not have lower stays as it was.
+    // Keep the limits that a standby must not set lower than its primary.
     let mut all: BTreeMap<_, _> =
         control.floor.iter().map(|(name, n)| (*name, n.to_string())).collect();
     let two_segments_mb = 2 * control.segment_bytes.div_ceil(1 << 20);
@@ -556,7 +555,7 @@ fn single_user_settings(
     all
 }
 
-/// Statements that can be run again, one a line.
+/// Returns the idempotent SQL that creates our roles, one statement per line.
 fn statements(credentials: &Credentials) -> Vec<String> {
     let name = credentials.superuser.user();
     let verifier = credentials.superuser.password().verifier();

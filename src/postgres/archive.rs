@@ -1,12 +1,11 @@
-//! What the archiver of PostgreSQL is told, in `pg_wal/archive_status` (PostgreSQL manual, section
-//! 26.3.1).
+//! Reads and writes the WAL archiver's status files in `pg_wal/archive_status` (PostgreSQL manual,
+//! section 26.3.1).
 //!
-//! Owns the marks, and what they say. `X.ready` hands the file X to the archiver, which makes it
-//! `X.done` once it is archived. PostgreSQL hands over what it writes itself, and nothing else: a
-//! standby gives all that it receives the mark `done`, whatever its primary had archived, and history
-//! files that others write have none. So where a primary is lost, its successor has to be told what
-//! it owes to the archive. What has no mark is not lost either: PostgreSQL hands a segment over before
-//! it would remove it.
+//! `X.ready` queues the file X for the archiver, which renames it to `X.done` once X is archived.
+//! PostgreSQL queues only what it wrote itself. A standby marks all received WAL `done`, whether or
+//! not its primary archived it, and history files written by other servers get no status. After a
+//! failover, the new primary must therefore be told which files still need archiving. A segment
+//! without a status is not lost: PostgreSQL queues it before removing it.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,12 +17,12 @@ use crate::history::{self, History};
 use crate::os_user::OsUser;
 use crate::wal::Segment;
 
-/// What a file in `archive_status` says of a file in `pg_wal`.
+/// Archive status of a file in `pg_wal`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mark {
-    /// It is to be archived.
+    /// Queued for archiving.
     Ready,
-    /// It is archived, or nobody has to.
+    /// Archived, or does not need archiving.
     Done,
 }
 
@@ -36,27 +35,28 @@ impl Mark {
     }
 }
 
-/// The files in `pg_wal` that belong into an archive, with their marks.
+/// A listing of the archivable files in `pg_wal`, with their archive status.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Shelf {
     segment_bytes: u64,
     segments: BTreeMap<Segment, Option<Mark>>,
     histories: BTreeMap<Timeline, Option<Mark>>,
-    /// What base backups that ended here have left, by the segment in which they began.
+    /// Backup history files of base backups that finished here, keyed by starting segment.
     backups: BTreeMap<Segment, String>,
 }
 
-/// Segments that a primary owes to the archive, from the time before its own timeline.
+/// Segments from before a primary's own timeline that it still has to archive.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Owed {
-    /// Those that are there.
+    /// Segments present in `pg_wal`.
     pub segments: Vec<Segment>,
-    /// The first and the last one that are not.
+    /// First and last segment missing from `pg_wal`.
     pub missing: Option<(Segment, Segment)>,
 }
 
 impl Shelf {
-    /// Looks at `pg_wal`, the marks after the files: what is archived meanwhile is seen as such.
+    /// Scans `pg_wal`. Status files are listed last, so a file archived during the scan appears as
+    /// archived.
     pub fn look(wal_dir: &Path, segment_bytes: u64) -> Result<Self, Error> {
         let (segments, histories, backups) = Default::default();
         let mut shelf = Self { segment_bytes, segments, histories, backups };
@@ -86,22 +86,23 @@ impl Shelf {
         Ok(shelf)
     }
 
-    /// The mark of a file; `None` where there is no such file.
+    /// Returns a file's archive status. The outer `None` means that the file does not exist.
     pub fn mark_of(&self, name: &str) -> Option<Option<Mark>> {
         let segment = Segment::parse(name, self.segment_bytes).and_then(|s| self.segments.get(&s));
         let history = || history::parse_file_name(name).and_then(|t| self.histories.get(&t));
         segment.or_else(history).copied()
     }
 
-    /// The file of a log with this history that has the segment `number` whole. A recovery looks for
-    /// it on the newest timeline that has begun by the segment's end.
+    /// Returns the file that holds the complete segment `number` in this timeline history. Recovery
+    /// reads it from the newest timeline that starts before the segment ends.
     pub fn file(&self, history: &History, number: u64) -> Segment {
         let last = (number + 1).saturating_mul(self.segment_bytes).saturating_sub(1);
         Segment { timeline: history.timeline_of(Lsn(last)), number }
     }
 
-    /// What waits to be archived. Of each file whether it is part of the log with this history, and is
-    /// archived by now, if every whole segment up to `until` and every history up to `histories` is.
+    /// Lists the files queued for archiving. A value is true if the file belongs to this timeline
+    /// history and is already archived, given that all complete segments up to `until` and all
+    /// history files up to `histories` are.
     pub fn waiting(
         &self,
         history: &History,
@@ -118,7 +119,8 @@ impl Shelf {
         segments.chain(of).collect()
     }
 
-    /// The files of base backups that need no WAL of this log before `from`.
+    /// Returns the backup history files of base backups in this timeline history that need no WAL
+    /// before `from`.
     pub fn backups_since(&self, history: &History, from: Lsn) -> impl Iterator<Item = &str> {
         let since = move |(segment, _): &(&Segment, &String)| {
             segment.number >= from.0 / self.segment_bytes
@@ -127,13 +129,14 @@ impl Shelf {
         self.backups.iter().filter(since).map(|(_, name)| name.as_str())
     }
 
-    /// The whole segments of the log before the timeline of `history`, from `from` to `to`. The one in
-    /// which the timeline begins is its own, and PostgreSQL's business.
+    /// Returns the complete segments between `from` and `to` that precede the current timeline of
+    /// `history`. The segment in which that timeline starts belongs to it, and PostgreSQL archives
+    /// it.
     pub fn owed(&self, history: &History, from: Lsn, to: Lsn) -> Owed {
         let first = from.0 / self.segment_bytes;
         let end = history.start().min(to).0 / self.segment_bytes;
         let mut owed = Owed::default();
-        // What is older than all that is there is gone, and cannot be counted one by one.
+        // Segments older than the oldest present one are gone, and may be too many to iterate over.
         let oldest = self
             .segments
             .keys()
@@ -156,8 +159,9 @@ impl Shelf {
         owed
     }
 
-    /// Up to where every whole segment of the log is archived, if it is up to `from`. To be asked of
-    /// a primary whose marks are true. It removes what is archived and nothing else.
+    /// Returns the LSN up to which all complete segments are archived, given that they are up to
+    /// `from`. Valid only on a primary whose status files are accurate: it removes only archived
+    /// segments.
     pub fn archived_until(&self, history: &History, from: Lsn) -> Lsn {
         let first = from.0 / self.segment_bytes;
         let waits = |(segment, mark): &(&Segment, &Option<Mark>)| {
@@ -165,12 +169,13 @@ impl Shelf {
                 && **mark != Some(Mark::Done)
                 && self.file(history, segment.number) == **segment
         };
-        // The one that is being written waits as well.
+        // The segment being written also counts as not archived.
         let waiting = self.segments.iter().filter(waits).map(|(segment, _)| segment.number).min();
         from.max(Lsn(waiting.unwrap_or(first).saturating_mul(self.segment_bytes)))
     }
 
-    /// History files above `from` and below `own`, with their marks.
+    /// Returns the history files with timelines strictly between `from` and `own`, with their
+    /// status.
     pub fn histories(
         &self,
         from: Timeline,
@@ -180,7 +185,8 @@ impl Shelf {
         between.map(|(t, mark)| (*t, *mark))
     }
 
-    /// Up to which timeline every history file is archived, if they are up to `from`.
+    /// Returns the timeline up to which all history files are archived, given that they are up to
+    /// `from`.
     pub fn archived_histories(&self, own: Timeline, from: Timeline) -> Timeline {
         let waits = |(t, mark): &(&Timeline, &Option<Mark>)| {
             **t > from && **t <= own && **mark != Some(Mark::Done)
@@ -199,14 +205,15 @@ fn names(dir: &Path) -> Result<Vec<String>, Error> {
     Ok(names)
 }
 
-/// Hands a file over that has no mark yet, without a wait for the disk: a crash may lose that.
+/// Queues a file that has no status yet for archiving. Does not fsync, so a crash may lose the
+/// `.ready` file.
 pub fn offer(wal_dir: &Path, name: &str, user: &OsUser) -> Result<(), Error> {
     let path = wal_dir.join("archive_status").join(Mark::Ready.name(name));
     let file = std::fs::File::create(&path).map_err(|e| Error::new("create", &path, e))?;
     files::give(&file, &path, user)
 }
 
-/// Gives the file `name` this mark, and no other.
+/// Sets the archive status of the file `name` and removes any other status.
 pub fn set_mark(
     wal_dir: &Path,
     name: &str,
@@ -215,7 +222,8 @@ pub fn set_mark(
 ) -> Result<(), Error> {
     let status = wal_dir.join("archive_status");
     if let Some(mark) = mark {
-        // First, so that a crash in between leaves it handed over: that is harmless.
+        // Create the new status file first. A crash in between leaves the file queued, which is
+        // harmless.
         let path = status.join(mark.name(name));
         if !files::exists(&path)? {
             files::write_atomic(&path, b"", 0o600, user)?;
@@ -257,7 +265,7 @@ mod tests {
         }
     }
 
-    /// Timeline 5 left 2 within segment 4, and 7 left 5 within segment 8.
+    /// Timeline 5 forks from 2 in segment 4, and timeline 7 from 5 in segment 8.
     fn history() -> History {
         let text = format!("2\t{}\ta\n5\t{}\tb\n", Lsn(4 * MIB + 77), Lsn(8 * MIB + 77));
         History::parse(Timeline(7), &text).unwrap()
@@ -275,7 +283,8 @@ mod tests {
         }
         let shelf = place.look();
         let owed = |from: u64| shelf.owed(&history(), Lsn(from * MIB), Lsn(u64::MAX));
-        // The segment of a switch is that of the newer timeline; the last one is its own.
+        // A segment with a timeline switch belongs to the newer timeline. PostgreSQL archives the
+        // last one.
         assert_eq!(numbers(&owed(3).segments), [(2, 3), (5, 4), (5, 5), (5, 6), (5, 7)]);
         assert_eq!(numbers(&owed(7).segments), [(5, 7)]);
         for nothing in [8, 9, 100] {
@@ -299,7 +308,7 @@ mod tests {
         place.segment(5, 5, None);
         place.segment(5, 6, Some(Mark::Done));
         place.segment(5, 7, Some(Mark::Done));
-        // No part of the log, as the last one of the timeline that was left.
+        // Not in this history: it is the last segment of the abandoned timeline.
         place.segment(5, 8, None);
         place.segment(7, 8, Some(Mark::Done));
         place.segment(7, 9, Some(Mark::Ready));
@@ -335,7 +344,7 @@ mod tests {
         }
         let waiting = place.look().waiting(&history(), Lsn(7 * MIB), Timeline(5));
         let archived: Vec<_> = waiting.values().copied().collect();
-        // 2/3, 2/5, which is no part of the log, the history of 5, 5/5, 5/6, 5/7, the history of 6.
+        // In order: 2/3, 2/5 (not in this history), history file 5, 5/5, 5/6, 5/7, history file 6.
         assert_eq!(archived, [true, false, true, true, true, false, false], "{waiting:?}");
     }
 

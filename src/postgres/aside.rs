@@ -1,8 +1,9 @@
-//! Data directories that were replaced, and are kept.
+//! Retention of replaced data directories (`hactl aside`).
 //!
-//! Owns that nothing is destroyed silently: a data directory that is replaced is renamed to
-//! `<pgdata>.aside-<UTC time>-<reason>`, and only the bounds given to [`Layout::prune_aside`] remove
-//! it. What of it lies elsewhere is kept, counted and removed with it, see [`crate::outlying`].
+//! Nothing is destroyed silently. A replaced data directory is renamed to `<pgdata>.aside-<UTC
+//! time>-<reason>`, and is removed only under the limits given to [`Layout::prune_aside`]. Its
+//! external WAL and tablespace directories are kept, counted and removed with it; see
+//! [`super::outlying`].
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -13,26 +14,25 @@ use crate::layout::{Error, Layout};
 use crate::os_user::OsUser;
 use crate::{files, outlying};
 
-/// Why WAL is kept that the operator's archive has refused.
+/// Reason recorded for WAL that was set aside because the operator's archive rejected it.
 pub const REFUSED: &str = "refused_by_archive";
 
-/// A data directory, or some WAL, that was kept aside.
+/// A data directory, or a directory of WAL, that was set aside.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Aside {
-    /// Where it is.
     pub path: PathBuf,
-    /// When it was put there, such as `20260131T235959Z`. It sorts by age.
+    /// Time at which it was set aside, such as `20260131T235959Z`. Sorts chronologically.
     pub stamp: String,
-    /// Why, such as `diverged`.
+    /// Reason for setting it aside, such as `diverged`.
     pub reason: String,
-    /// Its size in bytes, with what of it lies elsewhere.
+    /// Size in bytes, including its external directories.
     pub bytes: u64,
 }
 
 impl Layout {
-    /// Renames the data directory aside. Returns where it went; `None` if there was none, or an empty
-    /// one, which a package or an operator made: that is nothing to keep, and in nobody's way.
-    /// `reason` is cut to letters, digits and `_`.
+    /// Sets the data directory aside and returns its new path. Returns `None` if it is missing or
+    /// empty: an empty directory, made by a package or an operator, is neither worth keeping nor in
+    /// the way. `reason` is reduced to letters, digits and `_`.
     pub fn keep_aside(&self, at: WallMillis, reason: &str) -> Result<Option<PathBuf>, Error> {
         let left = self.left_in_mount()?;
         if !left.is_empty() {
@@ -59,7 +59,7 @@ impl Layout {
         Ok(Some(to))
     }
 
-    /// A name for something that is kept aside, not taken yet.
+    /// Returns an unused path for something to be set aside.
     pub fn aside_path(&self, at: WallMillis, reason: &str) -> Result<PathBuf, Error> {
         let mut reason: String =
             reason.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect();
@@ -74,30 +74,30 @@ impl Layout {
         Err(Error::Path { path: self.pgdata.clone() })
     }
 
-    /// Moves the finished new directory to the data directory's place, and the one that was there
-    /// aside. Returns where the old one went.
+    /// Replaces the data directory with the finished new one. Returns the path to which the old one
+    /// was set aside.
     pub fn install_new(&self, at: WallMillis, reason: &str) -> Result<Option<PathBuf>, Error> {
         let old = self.keep_aside(at, reason)?;
         files::rename(&self.new_dir(), &self.pgdata)?;
         Ok(old)
     }
 
-    /// What is kept aside, oldest first.
+    /// Lists the set-aside directories with their sizes, oldest first.
     pub fn list_aside(&self) -> Result<Vec<Aside>, Error> {
         let mut all = self.list_aside_names()?;
         for i in 0..all.len() {
             let shared = self.used_by_others(&all, &all[i].path).unwrap_or_default();
-            // What was a link once is the directory that it leads to.
+            // If the entry is a symlink, measure its target.
             let real = std::fs::canonicalize(&all[i].path).unwrap_or(all[i].path.clone());
             all[i].bytes = outlying::tree_bytes(&real) + outlying::bytes(&real, &shared);
         }
         Ok(all)
     }
 
-    /// The same without looking into it: every size is 0.
+    /// Lists the set-aside directories without measuring them: every size is 0.
     pub fn list_aside_names(&self) -> Result<Vec<Aside>, Error> {
         let mut found = Vec::new();
-        // Beside the mount point lies what was kept before its data got a directory of its own.
+        // Entries from before the data moved into a subdirectory are next to the mount point.
         for of in std::iter::once(&self.pgdata).chain(&self.mount) {
             list_beside(of, &mut found)?;
         }
@@ -105,8 +105,8 @@ impl Layout {
         Ok(found)
     }
 
-    /// Removes the oldest of what is kept aside until `enough` says so, but none that would still
-    /// be kept, at most `count_max` of them, if one more were put there. Returns what was removed.
+    /// Removes set-aside directories, oldest first, until `enough` returns true. Spares those that
+    /// the limit `count_max` would retain after one more is added. Returns the removed paths.
     pub fn make_space(
         &self,
         count_max: usize,
@@ -127,8 +127,8 @@ impl Layout {
         Ok(removed)
     }
 
-    /// Removes the oldest of what is kept aside until at most `count_max` are left and they hold
-    /// at most `bytes_max`. The newest is never removed. Returns what was.
+    /// Removes set-aside directories, oldest first, until at most `count_max` remain and they total
+    /// at most `bytes_max`. Never removes the newest. Returns the removed entries.
     pub fn prune_aside(
         &self,
         count_max: usize,
@@ -152,8 +152,8 @@ impl Layout {
         Ok(removed)
     }
 
-    /// Removes a data directory that is not in use, with what of it lies elsewhere. Links in it are
-    /// followed for that alone.
+    /// Removes an unused data directory together with its external directories. Symlinks are
+    /// followed only to find those.
     pub(super) fn remove_data(&self, path: &Path, user: &OsUser) -> Result<(), Error> {
         if !files::exists(path)? {
             return Ok(());
@@ -163,8 +163,8 @@ impl Layout {
         Ok(outlying::remove_any(path)?)
     }
 
-    /// The directories elsewhere that the data directory uses, or another one that is kept. What cannot
-    /// be read may use any.
+    /// Returns the external directories used by the current and set-aside data directories, except
+    /// `but`. Fails if one of them is unreadable, because it could use any.
     pub(super) fn used_by_others(
         &self,
         aside: &[Aside],
@@ -181,9 +181,9 @@ impl Layout {
     }
 }
 
-/// What is listed, and left to the operator: WAL that has to be compared with the archive's, and the links
-/// to data directories that earlier versions put aside. What those lead to may be in use again, by
-/// anybody.
+/// Checks whether an entry is listed but only the operator may remove it. That applies to WAL that
+/// must be compared with the archive, and to symlinks that older versions set aside, whose targets
+/// may be in use again.
 fn is_operators(aside: &Aside) -> bool {
     let link = || std::fs::symlink_metadata(&aside.path).is_ok_and(|meta| meta.is_symlink());
     aside.reason == REFUSED || link()
@@ -217,7 +217,7 @@ fn list_beside(pgdata: &Path, found: &mut Vec<Aside>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Gives `to` the owner and the mode of `from`.
+/// Copies the owner and mode of `from` to `to`.
 fn own_alike(from: &Path, to: &Path) -> Result<(), Error> {
     use std::os::unix::fs::MetadataExt;
     let meta = std::fs::metadata(from).map_err(|e| files::Error::new("look at", from, e))?;
@@ -227,7 +227,8 @@ fn own_alike(from: &Path, to: &Path) -> Result<(), Error> {
 }
 
 impl Aside {
-    /// When it was put there, in milliseconds since 1970; 0 where its name does not tell.
+    /// Returns the time at which it was set aside, in Unix milliseconds, or 0 if the timestamp is
+    /// invalid.
     pub fn at_unix_ms(&self) -> u64 {
         let number =
             |range: std::ops::Range<usize>| -> Option<u64> { self.stamp.get(range)?.parse().ok() };
@@ -246,7 +247,7 @@ impl Aside {
     }
 }
 
-/// Wall-clock time as `YYYYMMDDTHHMMSSZ` (proleptic Gregorian calendar, UTC).
+/// Formats wall-clock time as `YYYYMMDDTHHMMSSZ` (proleptic Gregorian calendar, UTC).
 pub fn utc_stamp(at: WallMillis) -> String {
     let seconds = at.0 / 1000;
     let (days, rest) = (seconds / 86_400, seconds % 86_400);
@@ -290,7 +291,7 @@ mod tests {
         for n in 0..4_u64 {
             std::fs::create_dir(&layout.pgdata).unwrap();
             std::fs::write(layout.pgdata.join("x"), vec![1; 10_000]).unwrap();
-            // Twice the same second: the names differ all the same.
+            // Two calls within the same second still get different names.
             let kept = layout.keep_aside(WallMillis(n / 2 * 1000), "di verged/").unwrap();
             assert!(kept.unwrap().to_str().unwrap().ends_with("Z-di_verged_"));
         }
@@ -344,7 +345,7 @@ mod tests {
         let layout = layout(root.path());
         let (disk, link) = (root.path().join("disk"), layout.beside(".aside-20200101T000000Z-x"));
         std::fs::create_dir(&disk).unwrap();
-        // Another server has it by now, which is stopped at the moment.
+        // Another server, currently stopped, now uses the target.
         std::fs::write(disk.join("PG_VERSION"), vec![1; 10_000]).unwrap();
         std::os::unix::fs::symlink(&disk, &link).unwrap();
         for n in 0..2 {
@@ -370,7 +371,7 @@ mod tests {
         let segment = wal.join("000000010000000000000001");
         std::fs::write(&segment, "").unwrap();
         std::os::unix::fs::symlink(&wal, old.join("pg_wal")).unwrap();
-        // It shares the WAL as well, behind a link that cannot be followed now.
+        // The data directory may share that WAL through a symlink that cannot be resolved now.
         std::os::unix::fs::symlink("pg_wal", layout.pgdata.join("pg_wal")).unwrap();
         assert!(layout.make_space(1, &user(), || false).is_err());
         assert!(segment.exists() && old.exists());

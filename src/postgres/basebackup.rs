@@ -1,11 +1,12 @@
-//! A copy of another member's data directory (PostgreSQL manual, "pg_basebackup").
+//! Clones another member's data directory with `pg_basebackup` (PostgreSQL manual,
+//! "pg_basebackup").
 //!
-//! Owns that an unfinished copy is never taken for a data directory: it is made in
-//! `<pgdata>.new`, and only a copy that `pg_basebackup` has finished and synced, and that has the
-//! expected system identifier, is renamed to its place. What was there is kept aside.
+//! An unfinished copy is never mistaken for a data directory. The copy is written to
+//! `<pgdata>.new`, and is renamed into place only after `pg_basebackup` has finished and synced it
+//! and its system identifier matches. The previous data directory is set aside.
 //!
-//! A copy is not yet a member that counts: it does so only after it has flushed WAL past a
-//! position that the primary had after the copy ended.
+//! A fresh copy counts in no quorum until it has flushed WAL past an LSN that the primary had after
+//! the copy finished.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -23,61 +24,46 @@ use crate::{files, own_files};
 pub use quorate_types::shown::COPY_NAME as APPLICATION_NAME;
 use quorate_types::{Lsn, SystemId, Timeline, WallMillis};
 
-/// How often the remains of a failed copy are removed until that succeeds, and the pause between.
+/// Maximum number of attempts to remove a failed copy, and the delay between them.
 const REMOVALS: u32 = 20;
 const REMOVAL_PAUSE: Duration = Duration::from_millis(50);
 
-/// Why there is no copy.
+/// Errors from cloning a data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The source belongs to another cluster.
     #[error("the source has system identifier {found}, but this cluster's is {expected}")]
-    Foreign {
-        /// The source's.
-        found: SystemId,
-        /// The cluster's.
-        expected: SystemId,
-    },
-    /// The positions of the copy were not printed.
+    Foreign { found: SystemId, expected: SystemId },
     #[error("pg_basebackup did not print where its copy begins and ends: {output}")]
-    Positions {
-        /// What it printed.
-        output: String,
-    },
-    /// It was not put into its place.
+    Positions { output: String },
+    /// The copy was not installed as the data directory.
     #[error("the copy was not put into its place: {0}")]
     Unfinished(String),
-    /// A file operation failed.
     #[error(transparent)]
     File(#[from] files::Error),
-    /// The program failed.
     #[error(transparent)]
     Run(#[from] os_user::Error),
-    /// The copy is not readable.
+    /// The copy's `pg_control` cannot be read.
     #[error(transparent)]
     Control(#[from] controldata::Error),
-    /// Something with the places.
     #[error(transparent)]
     Layout(#[from] layout::Error),
 }
 
-/// Where to copy from, and how to log in there.
+/// Connection parameters of the server to copy or rewind from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Source {
-    /// Host.
     pub host: String,
-    /// Port.
     pub port: u16,
-    /// User: that of replication for a copy, that of rewind for a rewind.
+    /// The replication user for a copy, or the rewind user for a rewind.
     pub user: String,
-    /// The password file.
     pub passfile: PathBuf,
-    /// More parameters, such as `sslmode`.
+    /// Extra libpq parameters, such as `sslmode`.
     pub connection: BTreeMap<String, String>,
 }
 
 impl Source {
-    /// The connection string. Connections give up within seconds when the source is gone.
+    /// Returns the connection string. Its timeouts detect an unreachable source within seconds.
     pub fn conninfo(&self, dbname: Option<&str>, application_name: &str) -> String {
         let port = self.port.to_string();
         let passfile = self.passfile.to_string_lossy();
@@ -103,72 +89,66 @@ impl Source {
     }
 }
 
-/// How far a copy is.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Bytes copied.
     pub bytes_done: u64,
-    /// Bytes to copy, as estimated when it began; it can grow.
+    /// Estimated total size. The estimate can grow during the copy.
     pub bytes_total: u64,
 }
 
-/// What a copy is to be.
+/// Parameters of a copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Job {
-    /// Where from.
     pub source: Source,
     /// The cluster's system identifier.
     pub expected: SystemId,
-    /// The slot that keeps the WAL that the copy needs; without one PostgreSQL makes a temporary
-    /// one, and WAL written between the copy and the first start can be gone.
+    /// Replication slot that retains the WAL the copy needs. Without one, PostgreSQL uses a
+    /// temporary slot, and WAL written between the copy and the first start may be removed.
     pub slot: Option<String>,
-    /// Whether that slot does not exist yet and is to be made there.
+    /// Whether to create the slot on the source.
     pub create_slot: bool,
-    /// Places of tablespaces: the source's directory and ours.
+    /// Tablespace mapping: pairs of source directory and local directory.
     pub tablespaces: Vec<(PathBuf, PathBuf)>,
-    /// Where its WAL is to lie, where that is not in the data directory.
+    /// WAL directory, if it is outside the data directory.
     pub wal_dir: Option<PathBuf>,
-    /// Whether settings that somebody made by hand on this machine stay: not where they may be why
-    /// PostgreSQL did not start.
+    /// Whether to preserve settings edited by hand on this host. False if they may be why
+    /// PostgreSQL failed to start.
     pub keep_settings: bool,
-    /// Another program that makes the copy instead of `pg_basebackup`, as the user that we run as, and says
-    /// the same as that.
+    /// A program to run instead of `pg_basebackup`. It runs as our own OS user and must print the
+    /// same output.
     pub instead: Option<Instead>,
-    /// How long it may take.
     pub deadline: Duration,
-    /// The time, for the name of what is kept aside.
+    /// Timestamp for the name of the set-aside directory.
     pub at: WallMillis,
-    /// Why the old directory is replaced, for its name.
+    /// Reason for replacing the old directory, used in its set-aside name.
     pub reason: String,
 }
 
-/// A program with its arguments.
+/// A replacement for `pg_basebackup`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Instead {
-    /// The program.
     pub program: PathBuf,
-    /// What it is told. The new data directory is in it.
+    /// Arguments, including the path of the new data directory.
     pub arguments: Vec<OsString>,
 }
 
-/// A copy that is in its place.
+/// Result of a completed and installed copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Copied {
-    /// The timeline that the source had when the copy began.
+    /// The source's timeline when the copy started.
     pub timeline: Timeline,
-    /// Where the copy's WAL begins.
+    /// Start LSN of the copy's WAL.
     pub start: Lsn,
-    /// It is consistent from here on. The caller takes a later position from the primary.
+    /// LSN at which the copy becomes consistent. The caller gets a later LSN from the primary.
     pub end: Lsn,
-    /// Its control file.
     pub control: ControlData,
-    /// Where the old data directory went.
+    /// Path to which the old data directory was set aside.
     pub kept_aside: Option<PathBuf>,
 }
 
-/// Copies, then replaces `layout.pgdata`. The server there must be stopped, proven. Call
-/// [`crate::start::install`] before the copy is started: its settings are the source's. Nothing of
-/// a copy that failed is left: it may have failed for want of the room that it took.
+/// Copies the source and replaces `layout.pgdata`, whose server must be proven stopped. The copy
+/// has the source's settings, so call [`super::start::install`] before starting it. A failed copy
+/// is removed, since it may have failed by filling the disk.
 pub async fn copy(
     binaries: &Binaries,
     user: &OsUser,
@@ -179,8 +159,9 @@ pub async fn copy(
     copy_then(binaries, user, layout, job, on_progress, || ()).await
 }
 
-/// The same, with what is to be done as soon as the copy is in its place. That goes on where the copy is
-/// given up meanwhile, so what `finish` holds is kept until then. It is dropped where there is no copy.
+/// Like `copy`, but calls `finish` as soon as the copy is installed. Installation continues if this
+/// future is dropped, so whatever `finish` captures lives until then. If the copy fails, `finish`
+/// is dropped without being called.
 pub async fn copy_then(
     binaries: &Binaries,
     user: &OsUser,
@@ -191,8 +172,8 @@ pub async fn copy_then(
 ) -> Result<Copied, Error> {
     let copied = copy_new(binaries, user, layout, job, on_progress, finish).await;
     if copied.is_err() {
-        // The process that received WAL is told to end when its parent ends, and may write until
-        // then. What is left all the same is removed before the next copy.
+        // The WAL streaming child is signaled when its parent exits, and may keep writing until
+        // then. Any leftovers are removed before the next copy.
         for _ in 0..REMOVALS {
             let (layout, user) = (layout.clone(), user.clone());
             let removed = tokio::task::spawn_blocking(move || layout.remove_new_dir(&user)).await;
@@ -260,7 +241,7 @@ async fn copy_new(
     Ok(Copied { timeline, start, end, control, kept_aside })
 }
 
-/// The command that copies a server to `new`.
+/// Builds the `pg_basebackup` command that copies to `new`.
 fn base_backup(binaries: &Binaries, user: &OsUser, new: &Path, job: &Job) -> Command {
     let program = binaries.program("pg_basebackup");
     let mut command = Command::new(&program, user, job.deadline)
@@ -286,7 +267,8 @@ fn base_backup(binaries: &Binaries, user: &OsUser, new: &Path, job: &Job) -> Com
     command
 }
 
-/// Puts a finished copy into its place, unless nobody has `asked` for it any more.
+/// Installs a finished copy as the data directory, unless the caller has canceled, which `asked`
+/// detects.
 fn install(
     layout: &Layout,
     job: &Job,
@@ -294,19 +276,20 @@ fn install(
     asked: &Weak<()>,
 ) -> Result<Option<PathBuf>, Error> {
     own_files::bring(layout, &layout.new_dir(), job.keep_settings, user)?;
-    // It has its links: what they lead to goes with it.
+    // The copy now has its symlinks, so its external directories are removed along with it.
     layout.forget_made()?;
     if asked.strong_count() == 0 {
         return Err(Error::Unfinished("it was given up".to_owned()));
     }
     let kept_aside = layout.install_new(job.at, &job.reason)?;
-    // Whatever was unfinished before is aside now.
+    // Any earlier incomplete data directory has now been set aside.
     layout.clear_incomplete()?;
     own_files::forget(layout)?;
     Ok(kept_aside)
 }
 
-/// The output of a failed run without its progress lines: errors first, since alarms are cut to a few hundred bytes.
+/// Summarizes the output of a failed run, without progress lines. Errors come first, because alarms
+/// are truncated to a few hundred bytes.
 fn diagnostics(stderr: &str) -> String {
     let lines =
         stderr.split(['\r', '\n']).map(|line| line.trim().trim_start_matches("pg_basebackup: "));
@@ -324,7 +307,7 @@ fn diagnostics(stderr: &str) -> String {
     if kept.is_empty() { lines.join("; ") } else { kept.join("; ") }
 }
 
-/// Parses a line of progress, such as `12345/67890 kB (18%), 0/1 tablespace`. Total.
+/// Parses a progress line, such as `12345/67890 kB (18%), 0/1 tablespace`. Never panics.
 pub fn parse_progress(line: &str) -> Option<Progress> {
     let (done, rest) = line.trim_start().split_once('/')?;
     let (total, unit) = rest.split_once(' ')?;
@@ -335,7 +318,8 @@ pub fn parse_progress(line: &str) -> Option<Progress> {
     Some(Progress { bytes_done: bytes(done)?, bytes_total: bytes(total)? })
 }
 
-/// Finds start, timeline and end in what `pg_basebackup --verbose` prints. Total.
+/// Extracts the start LSN, timeline and end LSN from the output of `pg_basebackup --verbose`. Never
+/// panics.
 pub fn parse_positions(text: &str) -> Option<(Lsn, Timeline, Lsn)> {
     let after = |mark: &str| Some(text.split_once(mark)?.1.lines().next()?.trim());
     let (start, timeline) = after("write-ahead log start point: ")?.split_once(" on timeline ")?;

@@ -1,6 +1,5 @@
-//! PostgreSQL's programs on this machine.
-//!
-//! Owns where they are and which version they have. One installation serves one member.
+//! Locates the PostgreSQL binaries on this host and checks their version. Each member uses one
+//! installation.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -11,87 +10,69 @@ use tracing::{info, warn};
 
 use crate::os_user::{self, Command, OsUser};
 
-/// Oldest major version that works: `primary_conninfo` can be reloaded since 13.
+/// Oldest supported major version: `primary_conninfo` is reloadable since 13.
 pub const MAJOR_MIN: u32 = 13;
-/// Newest major version that this was written for.
+/// Newest supported major version.
 pub const MAJOR_MAX: u32 = 19;
 
-/// The programs that a member cannot do without.
+/// Programs that every member needs.
 const REQUIRED: [&str; 5] = ["postgres", "initdb", "pg_basebackup", "pg_rewind", "pg_controldata"];
 
-/// Where Debian has one directory for each major version.
+/// Debian's installation root, with one directory per major version.
 const INSTALLED: &str = "/usr/lib/postgresql";
 
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// Why no usable installation was found.
+/// Errors from locating a usable installation.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A program is not where it should be.
     #[error(
         "{program} is missing in {}; install the Debian package postgresql-{package} \
          or set the directory of PostgreSQL's programs", dir.display()
     )]
     Missing {
-        /// The directory that was searched.
         dir: PathBuf,
-        /// The program.
         program: &'static str,
-        /// The version in the package's name, such as "15".
+        /// Version in the package name, such as "15".
         package: String,
     },
-    /// Nothing was configured and nothing was found.
+    /// No directory is configured and the search found none.
     #[error(
         "PostgreSQL's programs were found neither in /usr/lib/postgresql/*/bin nor in PATH; \
          install the Debian package postgresql-{package} or set their directory"
     )]
     NotFound {
-        /// The version in the package's name.
+        /// Version in the package name.
         package: String,
     },
-    /// `postgres --version` printed something else.
+    /// The output of `postgres --version` cannot be parsed.
     #[error("{}/postgres printed no version that is known: {text:?}", dir.display())]
-    Unreadable {
-        /// The directory.
-        dir: PathBuf,
-        /// What it printed.
-        text: String,
-    },
-    /// A version that is not supported.
+    Unreadable { dir: PathBuf, text: String },
     #[error(
         "PostgreSQL {version} in {} is not supported; versions {MAJOR_MIN} to {MAJOR_MAX} are",
         dir.display()
     )]
-    Unsupported {
-        /// The directory.
-        dir: PathBuf,
-        /// Its version.
-        version: Version,
-    },
-    /// A version that the data was not made by.
+    Unsupported { dir: PathBuf, version: Version },
+    /// The binaries do not match the major version of the data directory.
     #[error(
         "the data was made by PostgreSQL {wanted}, and the programs in {} are of {version}: install \
          the Debian package postgresql-{wanted}, or set bin_dir to where they are", dir.display()
     )]
     OtherMajor {
-        /// The directory.
         dir: PathBuf,
-        /// Its version.
         version: Version,
         /// The major version of the data.
         wanted: u32,
     },
-    /// The program could not be run.
     #[error(transparent)]
     Run(#[from] os_user::Error),
 }
 
-/// A version of PostgreSQL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Version {
     /// Major version, such as 15.
     pub major: u32,
-    /// The whole number as printed, such as "15.8" or "18beta1".
+    /// Full version as printed, such as "15.8" or "18beta1".
     pub full: String,
 }
 
@@ -112,12 +93,12 @@ impl Version {
     }
 }
 
-/// A checked set of programs. Where no directory was configured they are those of the version that
-/// made the data, whenever that comes to be there ([`Binaries::follow`]); clones follow together.
+/// A validated PostgreSQL installation. If no directory is configured, it switches to the data
+/// directory's major version once the data exists ([`Binaries::follow`]). Clones switch together.
 #[derive(Debug, Clone)]
 pub struct Binaries {
     chosen: Arc<RwLock<Chosen>>,
-    /// Where versions are installed side by side; `None` where one directory was configured.
+    /// Root of the side-by-side installations; `None` if a directory is configured.
     installed: Option<PathBuf>,
 }
 
@@ -179,8 +160,8 @@ impl Binaries {
         Ok(Self { chosen: Arc::new(RwLock::new(chosen)), installed: None })
     }
 
-    /// Takes the programs of the version that made the data at `pgdata`, where there are any: a
-    /// volume can be mounted late, and a copy be that of an older primary. Else they stay.
+    /// Switches to the installation for the major version of `pgdata`, if there is one. A volume
+    /// can be mounted late, and a copy can come from a primary of an older version.
     pub async fn follow(&self, pgdata: &Path, user: &OsUser) {
         let major = major_of(pgdata).filter(|major| *major != self.major());
         let (Some(major), Some(installed)) = (major, &self.installed) else { return };
@@ -205,22 +186,18 @@ impl Binaries {
         self.chosen.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The directory.
     pub fn dir(&self) -> PathBuf {
         self.chosen().dir
     }
 
-    /// The version.
     pub fn version(&self) -> Version {
         self.chosen().version
     }
 
-    /// The major version.
     pub fn major(&self) -> u32 {
         self.chosen.read().unwrap_or_else(PoisonError::into_inner).version.major
     }
 
-    /// The path of a program.
     pub fn program(&self, name: &str) -> PathBuf {
         self.dir().join(name)
     }
@@ -230,15 +207,15 @@ fn package(major: Option<u32>) -> String {
     major.unwrap_or(MAJOR_MAX).to_string()
 }
 
-/// The major version that made a data directory; `None` where there is no data, or it is not known.
-/// Distributions install versions side by side, and only this one starts from it.
+/// Returns the major version of a data directory, or `None` if there is no data or the version is
+/// unreadable. Distributions install versions side by side, and only this one can start the data.
 pub fn major_of(pgdata: &Path) -> Option<u32> {
     // PostgreSQL's user controls the path, and could make it a FIFO or a device.
     let content = crate::files::read_if_exists(&pgdata.join("PG_VERSION")).ok()??;
     str::from_utf8(&content).ok()?.trim().parse().ok()
 }
 
-/// Where to look, best first.
+/// Returns the directories to search, in order of preference.
 fn candidates(installed: &Path, major: Option<u32>) -> Vec<PathBuf> {
     let mut found: Vec<u32> = std::fs::read_dir(installed)
         .into_iter()
@@ -287,7 +264,7 @@ mod tests {
         assert!(error.contains("postgresql-14"), "{error}");
     }
 
-    /// An upgrade of the distribution installs a newer version beside the one that is used.
+    /// A distribution upgrade installs a newer version next to the one in use.
     #[tokio::test]
     async fn programs_follow_the_data() {
         let root = tempfile::tempdir().unwrap();
@@ -308,7 +285,7 @@ mod tests {
             found.map(|b| b.major()).map_err(|e| e.to_string())
         };
         assert_eq!(found().await, Ok(17), "no data yet");
-        // Chosen before there was data: a copy comes, or its volume is mounted.
+        // Selected before any data exists; a copy or a mounted volume provides it later.
         let early = Binaries::find_in(root.path(), None, &user).await.unwrap();
         std::fs::create_dir(&pgdata).unwrap();
         std::fs::write(pgdata.join("PG_VERSION"), "14\n").unwrap();

@@ -1,11 +1,12 @@
-//! PostgreSQL's settings: what is ours, what is the operator's, and how both get into files.
+//! Renders PostgreSQL configuration files from Quorate's managed settings and the operator's
+//! settings.
 //!
-//! Owns the rendering, pure and total. Files are written by [`crate::start::install`]. The order
-//! of precedence in PostgreSQL (manual, section 20.1) is: `postgresql.base.conf` (what `initdb`
-//! or the operator wrote), then `quorate.spec.conf` (the operator's settings for the whole
-//! cluster), then `quorate.conf` (ours), then `quorate.floor.conf` (see
-//! [`crate::start::raise_to_floor`]), then `postgresql.auto.conf` (ALTER SYSTEM). So ours have to
-//! be taken out of the last one.
+//! Rendering is pure and never panics; [`super::start::install`] writes the files. From lowest to
+//! highest precedence (manual, section 20.1), they are: `postgresql.base.conf` (written by `initdb`
+//! or the operator), `quorate.spec.conf` (the operator's cluster-wide settings), `quorate.conf`
+//! (managed settings), `quorate.floor.conf` (see [`super::start::raise_to_floor`]), and
+//! `postgresql.auto.conf` (ALTER SYSTEM). Managed settings must therefore be removed from the last
+//! one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,7 +20,7 @@ use quorate_types::{ClusterName, Epoch, MemberName};
 /// First line of every file that we write.
 pub const HEADER: &str = "# Written by quorate. Changes made here are overwritten.\n";
 
-/// File of the settings that the cluster owns.
+/// File with the settings that Quorate manages.
 pub const OWN_SETTINGS: &str = "quorate.conf";
 
 /// File of a standby's replication identity: see [`crate::replication_conf`].
@@ -28,53 +29,42 @@ pub const REPLICATION_FILE: &str = "quorate.replication.conf";
 /// File of the settings that had to be raised for a start ([`crate::start::raise_to_floor`]).
 pub const FLOOR_FILE: &str = "quorate.floor.conf";
 
-/// `wal_retrieve_retry_interval` of a sealed server, in milliseconds: how long its startup process
-/// sleeps between two looks, so how fast a seal can be confirmed.
+/// `wal_retrieve_retry_interval` of a sealed standby, in milliseconds. The startup process sleeps
+/// this long between polls for WAL, which limits how fast a seal can be confirmed.
 pub const SEALED_RETRY_MS: u32 = 20;
 
-/// The same once its position was read. Whatever is to become of it then begins with a reload, which
-/// wakes the startup process.
+/// `wal_retrieve_retry_interval` of a sealed standby whose LSN has been read. Any role change
+/// starts with a reload, which wakes the startup process.
 const RESTED_RETRY_MS: u32 = 60_000;
 
-/// The same for a standby that follows. PostgreSQL's default of 5 s can cost a promotion 5 s.
+/// `wal_retrieve_retry_interval` of a streaming standby. PostgreSQL's default of 5 s can delay a
+/// promotion by 5 s.
 const FOLLOWING_RETRY_MS: u32 = 100;
 
-/// Why settings cannot be used.
+/// Errors from validating settings.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// Not a setting's name.
     #[error("{name:?} is not the name of a setting")]
-    Name {
-        /// The name.
-        name: String,
-    },
-    /// No file can hold it.
+    Name { name: String },
     #[error("the value of setting {name} has a line break or a NUL in it")]
-    Value {
-        /// The setting.
-        name: String,
-    },
-    /// It is ours.
+    Value { name: String },
     #[error("setting {name} is managed by quorate and cannot be set")]
-    Owned {
-        /// The setting.
-        name: String,
-    },
-    /// More confirmations than members.
+    Owned { name: String },
+    /// The number of synchronous standbys does not fit the member list.
     #[error("{wanted} of {have} members cannot confirm a commit")]
     Quorum {
-        /// How many must confirm.
+        /// Number of acknowledgments required.
         wanted: u32,
-        /// How many there are.
+        /// Number of distinct members.
         have: usize,
     },
 }
 
-/// Settings of ours in which the operator has a say: within bounds, we write what they want.
+/// Managed settings that the operator may tune within limits.
 const SHARED: [&str; 5] =
     ["fsync", "full_page_writes", "max_replication_slots", "max_wal_senders", "wal_level"];
 
-/// Settings by which a replay would end somewhere.
+/// Settings that would stop WAL replay at a target.
 const RECOVERY_TARGETS: [&str; 5] = [
     "recovery_target",
     "recovery_target_lsn",
@@ -86,67 +76,60 @@ const RECOVERY_TARGETS: [&str; 5] = [
 /// The first major version with `idle_replication_slot_timeout`.
 const IDLE_SLOT_MAJOR: u32 = 18;
 
-/// The first major version whose standbys copy logical slots from their primary.
+/// The first major version whose standbys synchronize logical slots from the primary.
 pub const SLOT_SYNC_MAJOR: u32 = 17;
 
-/// Whether standbys of this major version copy logical slots from their primary: since 17, and
-/// where the operator wants logical decoding at all.
+/// Checks whether standbys synchronize logical slots from the primary. This needs version 17 or
+/// later and `wal_level = logical`.
 pub fn syncs_slots(major: u32, operator: &BTreeMap<String, String>) -> bool {
     major >= SLOT_SYNC_MAJOR && operator.get("wal_level").is_some_and(|v| v == "logical")
 }
 
-/// Whether a setting is ours: one that the operator cannot give, or that we write all the same.
-/// Names are compared as PostgreSQL does, without case.
+/// Checks whether Quorate manages a setting: the operator cannot set it, or we write it anyway.
+/// Names are case-insensitive, as in PostgreSQL.
 pub fn is_owned(name: &str) -> bool {
     owned_reason(name).is_some() || is_shared(name) || former_value(name).is_some()
 }
 
-/// Whether it is one of ours in which the operator has a say: within bounds, what they want is
-/// written.
+/// Checks whether this is a managed setting that the operator may tune within limits.
 pub fn is_shared(name: &str) -> bool {
     SHARED.contains(&name.to_ascii_lowercase().as_str())
 }
 
-/// A standby whose confirmations count.
+/// A standby listed in `synchronous_standby_names`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Standby {
-    /// Who.
     pub member: MemberName,
-    /// Under which name it streams: see `super::names`.
+    /// The `application_name` under which it streams: see `super::names`.
     pub name: String,
 }
 
 impl From<MemberName> for Standby {
-    /// Under its own name.
+    /// Uses the member name as `application_name`.
     fn from(member: MemberName) -> Self {
         Self { name: member.to_string(), member }
     }
 }
 
-/// Who must confirm a commit: `synchronous_standby_names` (PostgreSQL manual, section 20.6.2).
-/// There is no `*`: a base backup or a stranger would count.
+/// The value of `synchronous_standby_names` (PostgreSQL manual, section 20.6.2). `*` is not
+/// supported, because a base backup or an unknown client would match it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Synchronous {
-    /// Nobody. It releases all that wait at once, so it has to be meant.
+    /// No synchronous standbys. This immediately releases all waiting commits, so it must be chosen
+    /// deliberately.
     Nobody,
-    /// Any `count` of these.
-    Any {
-        /// How many.
-        count: u32,
-        /// Of whom.
-        members: Vec<Standby>,
-    },
-    /// The first `count` of these that are there.
+    /// Quorum-based: any `count` of the members.
+    Any { count: u32, members: Vec<Standby> },
+    /// Priority-based: the first `count` connected members.
     First {
-        /// How many.
         count: u32,
-        /// Of whom, best first.
+        /// In order of priority.
         members: Vec<Standby>,
     },
 }
 
 impl Synchronous {
-    /// Checks that as many can confirm as must.
+    /// Checks that the members are distinct and that `count` is between 1 and their number.
     pub fn check(&self) -> Result<(), Error> {
         let (count, members) = match self {
             Self::Nobody => return Ok(()),
@@ -159,7 +142,7 @@ impl Synchronous {
         Ok(())
     }
 
-    /// The setting's value.
+    /// Renders the setting's value.
     pub fn render(&self) -> String {
         let list = |members: &[Standby]| {
             let quoted: Vec<_> = members.iter().map(|m| format!("\"{}\"", m.name)).collect();
@@ -173,49 +156,49 @@ impl Synchronous {
     }
 }
 
-/// What a server is for.
+/// The replication role that a server is configured for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Role {
-    /// A standby that takes WAL from nobody.
+    /// A standby that receives no WAL from any source.
     Sealed {
-        /// The epoch that it waits for: WAL of older ones is not taken any more.
+        /// The epoch that it waits for. It no longer accepts WAL of older epochs.
         promised: Epoch,
     },
-    /// The same once its position was read, and nobody has needed it since: it looks for WAL seldom,
-    /// since each look is a line of its log.
+    /// A sealed standby whose LSN has been read and that has not been needed since. It polls for
+    /// WAL rarely, because each poll writes a line to the server log.
     Rested {
         /// The epoch that it waits for.
         promised: Epoch,
     },
-    /// A standby that follows.
+    /// A streaming standby.
     Standby {
         /// The epoch that it follows.
         epoch: Epoch,
         /// The host of the primary, or of the standby that it streams from.
         host: String,
-        /// Its last known addresses, so that nothing waits for a name that is not resolved any more;
-        /// empty where they are not known, or `host` is one itself.
+        /// Last known addresses of `host`, so that connecting does not wait for a name that no
+        /// longer resolves. Empty if they are unknown or `host` is an address.
         addresses: Vec<IpAddr>,
-        /// The port there.
         port: u16,
-        /// This member's slot there.
+        /// This member's replication slot on the upstream server.
         slot: String,
         /// The name under which it streams (`application_name`).
         name: String,
-        /// Whether it has yet to find its primary: then it looks as often as a sealed one, and a
-        /// promotion is confirmed the sooner. Later that would be a waste where the primary is gone.
+        /// Whether it has yet to connect to its primary. It then retries as often as a sealed
+        /// standby, so a promotion is acknowledged sooner. Later, fast retries would be wasted on a
+        /// primary that is down.
         eager: bool,
-        /// Whether its log has room to spare: asked while it is eager, and `false` later.
+        /// Whether its WAL volume has spare space. Checked only during fast retries, and `false`
+        /// afterward.
         roomy: bool,
-        /// How late it applies WAL, in milliseconds (PostgreSQL manual, section 20.5.5,
-        /// `recovery_min_apply_delay`); with 0 the operator's own setting holds.
+        /// Apply delay in milliseconds (PostgreSQL manual, section 20.5.5,
+        /// `recovery_min_apply_delay`). With 0, the operator's own setting applies.
         delay_ms: u64,
     },
-    /// The primary, also just before its promotion.
+    /// The primary, or a standby about to be promoted.
     Primary {
-        /// Its epoch.
         epoch: Epoch,
-        /// Whether transactions are read-only by default: until it is active.
+        /// Whether transactions are read-only by default. True until the epoch is active.
         read_only: bool,
     },
 }
@@ -229,7 +212,7 @@ impl Role {
         }
     }
 
-    /// The same for a standby that has found its primary.
+    /// Turns off fast retries, for a standby that has connected to its primary.
     pub fn calm(mut self) -> Self {
         if let Self::Standby { eager, roomy, .. } = &mut self {
             (*eager, *roomy) = (false, false);
@@ -246,49 +229,43 @@ impl Role {
     }
 }
 
-/// Everything that our file is made from.
+/// All inputs for rendering `quorate.conf`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
-    /// The cluster.
     pub cluster: ClusterName,
-    /// This member.
     pub member: MemberName,
-    /// Addresses to listen at, separated by commas.
+    /// Comma-separated listen addresses.
     pub listen_addresses: String,
-    /// The port.
     pub port: u16,
-    /// The data directory.
     pub pgdata: PathBuf,
-    /// Directory of the socket.
     pub socket_dir: PathBuf,
-    /// Directory of the logs.
     pub log_dir: PathBuf,
     /// Password file for the walreceiver.
     pub passfile: PathBuf,
     /// The user of the walreceiver.
     pub replication_user: String,
-    /// More parameters of connections to other members, such as `sslmode`.
+    /// Extra libpq parameters for connections to other members, such as `sslmode`.
     pub connection: BTreeMap<String, String>,
-    /// With what the server encrypts; `None` where it does not, or the operator says how.
+    /// The server's TLS certificate and key; `None` if TLS is off or the operator configures it.
     pub encryption: Option<tls::Files>,
     /// Major version of PostgreSQL.
     pub major: u32,
-    /// The least `max_wal_senders`; the operator may want more. The same on all members: a standby
-    /// must not have less than its primary.
+    /// Minimum `max_wal_senders`; the operator may raise it. Equal on all members, because a
+    /// standby must not have a lower value than its primary.
     pub max_wal_senders: u32,
-    /// The least `max_replication_slots`; the operator may want more.
+    /// Minimum `max_replication_slots`; the operator may raise it.
     pub max_replication_slots: u32,
     /// The operator's settings for the cluster.
     pub operator: BTreeMap<String, String>,
-    /// Who must confirm a commit. Standbys have it as well: it must be there before a promotion.
+    /// Synchronous standbys. Also set on standbys, because it must be in effect before a promotion.
     pub synchronous: Synchronous,
-    /// What the server is for.
     pub role: Role,
-    /// Whether `wal_level` is to become `logical`, and the server still runs with less: until its
-    /// restart it copies no logical slots, and would complain once a second that it cannot.
+    /// Whether `wal_level = logical` is pending a restart. Until then, slot synchronization stays
+    /// off, because it would log an error every second.
     pub waits_for_logical: bool,
-    /// Whether it is to say as exactly as it can why it does not start: the one before it died. Not
-    /// for longer than a start, since the operator's own form of the log gives way to that.
+    /// Whether to override the logging settings so that a startup failure can be diagnosed. Set
+    /// after the previous postmaster died, and only during startup, because it replaces the
+    /// operator's log format.
     pub telling: bool,
 }
 
@@ -302,7 +279,7 @@ pub fn quote(value: &str) -> Option<String> {
     Some(format!("'{}'", value.replace('\\', "\\\\").replace('\'', "''")))
 }
 
-/// Quotes a value for a libpq connection string (manual, section 34.1.1.1). Total.
+/// Quotes a value for a libpq connection string (manual, section 34.1.1.1). Accepts any input.
 pub fn quote_conninfo(value: &str) -> String {
     format!("'{}'", value.replace('\\', "\\\\").replace('\'', "\\'"))
 }
@@ -314,9 +291,9 @@ pub fn conninfo<'a>(parameters: impl IntoIterator<Item = (&'a str, &'a str)>) ->
     parts.join(" ")
 }
 
-/// Checks the operator's settings: the names' shape, that none is ours, that a file can hold them.
-/// Some values of settings in which the operator has a say are allowed although they are ours.
-/// Whether PostgreSQL takes a value is asked of PostgreSQL (`super::dry_start::check_settings`).
+/// Validates the operator's settings: names are well-formed and not managed, and values can be
+/// written to a file. Tunable managed settings are allowed with certain values. PostgreSQL itself
+/// validates the values (`super::dry_start::check_settings`).
 pub fn check_operator(operator: &BTreeMap<String, String>) -> Result<(), Error> {
     for (name, value) in operator {
         if !is_setting_name(name) {
@@ -338,7 +315,7 @@ pub fn check_operator(operator: &BTreeMap<String, String>) -> Result<(), Error> 
     Ok(())
 }
 
-/// The content of `postgresql.conf`.
+/// Renders `postgresql.conf`.
 pub fn render_main() -> String {
     format!(
         "{HEADER}include_if_exists 'postgresql.base.conf'\n\
@@ -347,7 +324,7 @@ pub fn render_main() -> String {
     )
 }
 
-/// Settings as lines of a file.
+/// Renders settings as a configuration file.
 pub(super) fn render_lines(settings: &BTreeMap<String, String>) -> Result<String, Error> {
     lines(settings.iter().map(|(name, value)| (name.as_str(), value)))
 }
@@ -363,8 +340,9 @@ fn lines<'a, V: AsRef<str> + 'a>(
     Ok(text)
 }
 
-/// One file for each day of the week, written over a week later: by default PostgreSQL removes none
-/// (manual, section 20.8.1). Who gives one of these settings has them all.
+/// Default server log rotation: one file per weekday, overwritten a week later, because PostgreSQL
+/// removes no log files by default (manual, section 20.8.1). If the operator sets any of these,
+/// none of the defaults apply.
 const LOG_ROTATION: [(&str, &str); 4] = [
     ("log_filename", "postgresql-%a.log"),
     ("log_rotation_age", "1d"),
@@ -384,10 +362,10 @@ pub(super) fn remove_defaults(values: &mut BTreeMap<String, String>) {
     }
 }
 
-/// The content of `quorate.spec.conf`: the operator's settings, checked.
+/// Validates the operator's settings and renders `quorate.spec.conf`.
 pub fn render_operator(operator: &BTreeMap<String, String>) -> Result<String, Error> {
     check_operator(operator)?;
-    // The operator's word has precedence over the default that we give.
+    // The operator's values override our defaults.
     let mut all = BTreeMap::from([("synchronous_commit", "on"), WAL_KEEP_SIZE]);
     let rotates = |name: &String| {
         let name = name.to_ascii_lowercase();
@@ -402,7 +380,7 @@ pub fn render_operator(operator: &BTreeMap<String, String>) -> Result<String, Er
     lines(all)
 }
 
-/// The content of `quorate.conf`: the settings that are ours.
+/// Renders `quorate.conf`, the managed settings.
 pub fn render(settings: &Settings) -> Result<String, Error> {
     settings.synchronous.check()?;
     let path = |p: &PathBuf| p.to_string_lossy().into_owned();
@@ -418,13 +396,13 @@ pub fn render(settings: &Settings) -> Result<String, Error> {
         ("cluster_name", cluster_name),
         ("fsync", on(true)),
         ("full_page_writes", on(true)),
-        // Each of these would go on with data that is known to be damaged. A session can still set
-        // most of them for a rescue.
+        // Each of these would continue with data that is known to be corrupt. A session can still
+        // set most of them to salvage data.
         ("data_sync_retry", on(false)),
         ("ignore_checksum_failure", on(false)),
         ("ignore_invalid_pages", on(false)),
         ("zero_damaged_pages", on(false)),
-        // Absolute: a relative one would be shown as waiting for a restart after each reload.
+        // Use absolute paths: a relative one shows as `pending_restart` after every reload.
         ("hba_file", path(&settings.pgdata.join("pg_hba.conf"))),
         ("ident_file", path(&settings.pgdata.join("pg_ident.conf"))),
         ("hot_standby", on(true)),
@@ -445,7 +423,7 @@ pub fn render(settings: &Settings) -> Result<String, Error> {
         ("quorate.epoch", settings.role.epoch().to_string()),
         ("quorate.role", settings.role.name().into()),
         ("recovery_target_timeline", "latest".into()),
-        // With `on` a crashed server opens again by itself, without a lease.
+        // With `on`, a crashed server would restart automatically, without a lease.
         ("restart_after_crash", on(false)),
         ("restore_command", String::new()),
         ("superuser_reserved_connections", "5".into()),
@@ -478,7 +456,7 @@ pub fn render(settings: &Settings) -> Result<String, Error> {
         Role::Sealed { .. } | Role::Rested { .. } => {
             let rested = matches!(settings.role, Role::Rested { .. });
             retry_ms = if rested { RESTED_RETRY_MS } else { SEALED_RETRY_MS };
-            // Nothing may hold replay up while a position is taken.
+            // Nothing may delay replay while the final LSN is determined.
             all.insert("recovery_min_apply_delay", "0".into());
             all.insert("max_standby_streaming_delay", "0".into());
             all.insert("max_standby_archive_delay", "0".into());
@@ -487,9 +465,9 @@ pub fn render(settings: &Settings) -> Result<String, Error> {
             if *eager {
                 retry_ms = SEALED_RETRY_MS;
                 if *roomy {
-                    // The new primary opens once a standby has its first record: that does not wait until a
-                    // whole segment was filled with zeros and synced. A disk that is full then would end
-                    // PostgreSQL.
+                    // The new primary opens once a standby has flushed its first record. Do not
+                    // make that wait for a whole segment to be zero-filled and synced. This needs
+                    // spare space: without preallocation, a full disk would crash PostgreSQL.
                     all.insert("wal_init_zero", on(false));
                 }
             }
@@ -497,7 +475,8 @@ pub fn render(settings: &Settings) -> Result<String, Error> {
                 all.insert("recovery_min_apply_delay", format!("{delay_ms}ms"));
             }
         }
-        // A standby would be read-only anyhow. This is for one that was promoted by hand.
+        // A standby is read-only anyway. The default of `true` covers one that was promoted
+        // manually.
         Role::Primary { read_only: wanted, .. } => read_only = *wanted,
     }
     if syncs_slots(settings.major, &settings.operator) {
@@ -507,7 +486,7 @@ pub fn render(settings: &Settings) -> Result<String, Error> {
     all.insert("primary_conninfo", String::new());
     all.insert("primary_slot_name", String::new());
     all.insert("default_transaction_read_only", on(read_only));
-    // Sessions can pin the one above; this one shows what the files say.
+    // Sessions can override the setting above. This one shows the value in the files.
     all.insert("quorate.read_only", on(read_only));
     let mut text = lines(all)?;
     if matches!(settings.role, Role::Standby { .. }) {
@@ -516,7 +495,7 @@ pub fn render(settings: &Settings) -> Result<String, Error> {
     Ok(text)
 }
 
-/// The content of [`REPLICATION_FILE`]: where a standby streams from, and under which name and slot.
+/// Renders [`REPLICATION_FILE`]: a standby's upstream server, `application_name` and slot.
 pub fn render_replication(settings: &Settings) -> Result<String, Error> {
     let slot = match &settings.role {
         Role::Standby { slot, .. } => slot.clone(),
@@ -525,10 +504,10 @@ pub fn render_replication(settings: &Settings) -> Result<String, Error> {
     lines([("primary_conninfo", primary_conninfo(settings)), ("primary_slot_name", slot)])
 }
 
-/// Logical slots that were made with `failover` are copied by the standbys (PostgreSQL 17 manual,
-/// section 47.2.3). A sealed server has no primary to copy from, and would complain all the time.
-/// No logical consumer gets to see what the synchronous standbys do not have: after a failover it
-/// would be ahead of the new primary.
+/// Returns the settings with which standbys synchronize logical `failover` slots (PostgreSQL 17
+/// manual, section 47.2.3). Synchronization is off on a sealed standby, which has no primary and
+/// would log errors constantly. Logical consumers must not see WAL that the synchronous standbys
+/// lack, or they would be ahead of the new primary after a failover.
 fn slot_sync(settings: &Settings) -> [(&'static str, String); 2] {
     let copies = matches!(settings.role, Role::Standby { .. }) && !settings.waits_for_logical;
     let ahead = match (&settings.role, &settings.synchronous) {
@@ -542,25 +521,27 @@ fn slot_sync(settings: &Settings) -> [(&'static str, String); 2] {
     [("sync_replication_slots", on.to_owned()), ("synchronized_standby_slots", ahead)]
 }
 
-/// More parameters of connections to other members. By default libpq encrypts where both sides can. Where
-/// that is required, it also has the server prove on this very connection that it knows the password.
+/// Returns the libpq TLS parameters for connections to other members. By default, libpq encrypts if
+/// both sides support it. If encryption is required, channel binding also makes the server prove on
+/// this connection that it knows the password.
 pub fn connection(encrypted: bool) -> BTreeMap<String, String> {
-    // Where there is a list of authorities, in the home directory say, libpq would ask for one of them.
+    // If a root certificate file exists, for example in the home directory, libpq would verify the
+    // server against it.
     let required =
         [("sslmode", "require"), ("channel_binding", "require"), ("sslrootcert", "/nonexistent")];
     let text = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
     required.into_iter().filter(|_| encrypted).map(text).collect()
 }
 
-/// The walreceiver's connection string. Timeouts are short: a primary that is gone must be given
-/// up within a lease.
+/// Returns the walreceiver's connection string. Timeouts are short, because an unreachable primary
+/// must be detected within one lease.
 fn primary_conninfo(settings: &Settings) -> String {
     let Role::Standby { host, addresses, port, name, .. } = &settings.role else {
         return String::new();
     };
     let port = port.to_string();
-    // The name stays, for the password file and for TLS: once for each address (PostgreSQL manual,
-    // section 34.1.2, `hostaddr`).
+    // The password file and TLS need the host name, so repeat it once per address (PostgreSQL
+    // manual, section 34.1.2, `hostaddr`).
     let hosts = vec![host.as_str(); addresses.len().max(1)].join(",");
     let known: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
     let known = known.join(",");
@@ -575,7 +556,7 @@ fn primary_conninfo(settings: &Settings) -> String {
     ]);
     parameters.extend(settings.connection.iter().map(|(k, v)| (k.as_str(), v.as_str())));
     if syncs_slots(settings.major, &settings.operator) {
-        // For what copies logical slots; the walreceiver itself takes no notice of it.
+        // For the slot sync worker. The walreceiver ignores it.
         parameters.insert("dbname", "postgres");
         parameters.entry("options").or_insert(crate::logins::CONNECTION_OPTIONS);
     }
@@ -592,8 +573,9 @@ fn primary_conninfo(settings: &Settings) -> String {
     conninfo(parameters)
 }
 
-/// Takes our settings out of the text of a `postgresql.auto.conf`. Returns the rest and the names
-/// that were taken out; values are not reported, they may hold passwords. Total.
+/// Removes managed settings from the text of a `postgresql.auto.conf`. Returns the remaining text
+/// and the removed names. Values are not returned, because they may contain passwords. Never
+/// panics.
 pub fn strip_owned(auto: &str) -> (String, BTreeSet<String>) {
     let mut kept = String::new();
     let mut removed = BTreeSet::new();

@@ -1,9 +1,9 @@
-//! One connection to the server of this machine.
+//! A SQL connection to the local PostgreSQL server.
 //!
-//! Owns how we connect: through the Unix socket, as a superuser, with settings pinned so that
-//! nothing that an operator sets for databases or roles changes what our statements mean, or keeps
-//! us out. As whom and where to is in [`crate::access`]. Every call has a deadline; a connection
-//! that missed one is dropped, since its answer may still come.
+//! Connects through the Unix socket as a superuser. Settings are pinned, so that per-database or
+//! per-role settings cannot change the meaning of our statements or lock us out. [`super::access`]
+//! chooses the role and database. Every call has a timeout. A connection that timed out is dropped,
+//! because the response may still arrive.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::PathBuf;
@@ -26,42 +26,41 @@ use crate::credentials::Login;
 /// `application_name` of our own connections.
 pub const APPLICATION_NAME: &str = "quorate";
 
-/// Limit of a statement on the server. It ends statements whose caller is gone.
+/// Server-side `statement_timeout`. Cancels statements whose caller has gone away.
 const STATEMENT_TIMEOUT_MS: u32 = 10_000;
 
-/// How long a dropped connection may take to close cleanly.
+/// Time that a dropped connection gets to close cleanly.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How many notices are kept.
+/// Maximum number of buffered notices.
 const NOTICES_MAX: usize = 64;
 
-/// Why a question has no answer.
+/// Errors from connecting or running a query.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// Nothing came in time. Whether the server acted is unknown.
+    /// The request timed out. The server may or may not have executed it.
     #[error("PostgreSQL did not answer within {0:?}")]
     Deadline(Duration),
-    /// The server could not be reached, or the connection broke. Whether it acted is unknown.
+    /// The server is unreachable or the connection broke. It may or may not have executed the
+    /// request.
     #[error("no connection to PostgreSQL: {0}")]
     Lost(String),
-    /// The server has no connection left for us.
     #[error("PostgreSQL has no free connection: {0}")]
     TooManyConnections(String),
-    /// The postmaster takes no connections from its queue, and the queue is full.
+    /// The postmaster is not accepting connections and its listen backlog is full.
     #[error("PostgreSQL does not take connections, and too many wait already")]
     QueueFull,
     /// The server is starting or stopping.
     #[error("PostgreSQL does not accept connections now: {0}")]
     CannotConnectNow(String),
-    /// The server said no.
+    /// The server returned an error.
     #[error("PostgreSQL said: {message} (SQLSTATE {code})")]
     Server {
         /// SQLSTATE (PostgreSQL manual, appendix A).
         code: String,
-        /// Its message.
         message: String,
     },
-    /// The answer does not have the expected shape.
+    /// A result column is missing or cannot be parsed.
     #[error("PostgreSQL's answer has no usable column {0:?}")]
     Answer(String),
 }
@@ -72,7 +71,7 @@ impl Error {
         matches!(self, Self::Server { code, .. } if code == SqlState::PROGRAM_LIMIT_EXCEEDED.code())
     }
 
-    /// Whether the statement may have been carried out all the same.
+    /// Whether the statement may have been executed despite the error.
     pub fn is_unknown(&self) -> bool {
         matches!(self, Self::Deadline(_) | Self::Lost(_) | Self::Answer(_))
     }
@@ -81,10 +80,10 @@ impl Error {
 impl From<tokio_postgres::Error> for Error {
     fn from(error: tokio_postgres::Error) -> Self {
         let Some(db) = error.as_db_error() else {
-            // The message of the cause is the useful one, such as "No such file or directory".
+            // The source error has the useful message, such as "No such file or directory".
             let cause = std::error::Error::source(&error);
             let io = cause.and_then(|cause| cause.downcast_ref::<std::io::Error>());
-            // What connect(2) says of a Unix socket whose backlog is full.
+            // connect(2) returns EAGAIN for a Unix socket whose backlog is full.
             if io.is_some_and(|io| io.kind() == std::io::ErrorKind::WouldBlock) {
                 return Self::QueueFull;
             }
@@ -109,32 +108,30 @@ impl From<tokio_postgres::Error> for Error {
     }
 }
 
-/// Where the server is, and as whom to log in.
+/// Address and credentials of the local server.
 #[derive(Debug, Clone)]
 pub struct Target {
-    /// Directory of its socket.
     pub socket_dir: PathBuf,
-    /// Its port.
     pub port: u16,
     /// The superuser that has a password.
     pub login: Login,
-    /// The database; `postgres` unless something of another one is asked.
+    /// Database name; `postgres` unless the query concerns another database.
     pub dbname: String,
-    /// What other ways in there are.
+    /// Fallback roles and databases.
     pub access: Access,
 }
 
-/// What a session is for.
+/// The purpose of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum For {
-    /// Work of ours, which has to get through.
+    /// Quorate's own work, which must succeed even if client sessions fail.
     Us,
-    /// Finding out how an ordinary client fares.
+    /// A probe of whether ordinary clients can connect.
     Clients,
 }
 
 impl Target {
-    /// The same server, and this database of it and no other.
+    /// Returns a target for `dbname` on the same server, without fallback to other databases.
     pub fn within(&self, dbname: &str) -> Self {
         Self { dbname: dbname.to_owned(), access: self.access.into_one(), ..self.clone() }
     }
@@ -142,7 +139,7 @@ impl Target {
     fn config(&self, way: &Way, whose: For) -> Config {
         let mut options = vec![
             "search_path=pg_catalog".to_owned(),
-            // A role can be set to become another one.
+            // `ALTER ROLE ... SET role` could switch the session to another role.
             "role=none".to_owned(),
             // Our own statements must not wait for standbys.
             "synchronous_commit=local".to_owned(),
@@ -155,7 +152,7 @@ impl Target {
             "idle_in_transaction_session_timeout=0".to_owned(),
             "jit=off".to_owned(),
             "lc_messages=C".to_owned(),
-            // Our questions come several times a second: they would drown the operator's log.
+            // We query several times per second, which would flood the server log.
             "log_statement=none".to_owned(),
             "log_duration=off".to_owned(),
             "log_min_duration_statement=-1".to_owned(),
@@ -165,14 +162,15 @@ impl Target {
         options.extend(since(14, "idle_session_timeout=0"));
         options.extend(since(17, "transaction_timeout=0"));
         if whose == For::Us {
-            // What every session runs or loads at its beginning can fail.
+            // Preloaded libraries and login triggers can fail at session start.
             options.extend(
                 ["session_preload_libraries=", "local_preload_libraries="].map(str::to_owned),
             );
             options.extend(since(17, "event_triggers=off"));
         }
         let (user, password) = match way.role {
-            // Where an older rule asks for a password, this one is refused, and not missing.
+            // If an older rule asks for a password, send a dummy so that the server rejects the
+            // login, rather than the client failing without one.
             Role::Agent => (AGENT, "none"),
             Role::Login => (self.login.user(), self.login.password().reveal()),
         };
@@ -190,10 +188,11 @@ impl Target {
     }
 }
 
-/// Drives a connection for as long as it is kept.
+/// Handle of the task that drives a connection. Dropping it stops the task.
 pub struct Driver {
     task: AbortHandle,
-    /// Statements that were sent and not answered. Only a connection without any is closed cleanly.
+    /// Number of statements awaiting a response. The connection is closed cleanly only if there are
+    /// none.
     unanswered: AtomicUsize,
 }
 
@@ -214,28 +213,27 @@ impl Drop for Driver {
     }
 }
 
-/// A question that is asked many times a second while leadership changes: statements, each by a name. A
-/// connection plans them once, which is most of what they cost the server.
+/// Named statements that run many times per second during a failover or switchover. Each connection
+/// prepares them once, because planning is most of their cost.
 #[derive(Debug)]
 pub struct Question(pub &'static [(&'static str, &'static str)]);
 
-/// An open connection.
 pub struct Connection {
     client: Client,
     notices: Arc<Mutex<VecDeque<String>>>,
-    /// The names of statements that it has planned.
+    /// Names of the statements prepared on this connection.
     planned: Mutex<BTreeSet<&'static str>>,
     driver: Driver,
 }
 
 impl Connection {
-    /// Opens a connection within `deadline`, by whichever way lets us in.
+    /// Opens a connection within the timeout, trying each login method in turn.
     pub async fn open(target: &Target, deadline: Duration) -> Result<Self, Error> {
         Self::enter(target, For::Us, deadline).await
     }
 
-    /// The same with everything that an ordinary client's session begins with: libraries that are
-    /// loaded, and triggers that run. Where it is refused, so are clients.
+    /// Opens a connection with a normal client's startup, including preloaded libraries and login
+    /// triggers. If it is rejected, so are clients.
     pub async fn open_as_client(target: &Target, deadline: Duration) -> Result<Self, Error> {
         Self::enter(target, For::Clients, deadline).await
     }
@@ -290,7 +288,7 @@ impl Connection {
         let sink = Arc::clone(&notices);
         // The task ends when the connection does, or when `Driver` is dropped.
         let task = tokio::spawn(async move {
-            // Notices are taken here, before the answer that follows them is handed on.
+            // Store notices here, before the response that follows them is delivered.
             while let Some(Ok(message)) =
                 std::future::poll_fn(|cx| connection.poll_message(cx)).await
             {
@@ -307,14 +305,15 @@ impl Connection {
         Ok(Self { client, notices, planned: Mutex::default(), driver })
     }
 
-    /// The client itself, for whoever has more to say than [`Connection::query`], and what drives it.
+    /// Returns the underlying client and its task handle, for callers that need more than
+    /// [`Connection::query`].
     pub fn into_client(self) -> (Client, Driver) {
         // The caller's statements are not tracked.
         self.driver.unanswered.fetch_add(1, Ordering::Relaxed);
         (self.client, self.driver)
     }
 
-    /// Whether the connection is known to be gone.
+    /// Whether the connection is known to be closed.
     pub fn is_closed(&self) -> bool {
         self.client.is_closed()
     }
@@ -337,8 +336,8 @@ impl Connection {
         Ok(messages.into_iter().filter_map(row).collect())
     }
 
-    /// The text that asks `question`. After an error of it the connection must not be used again: what it
-    /// has planned is not known.
+    /// Returns the SQL that executes the query, with `PREPARE` on first use. If that SQL fails, the
+    /// connection must not be reused, because it is unknown which statements are prepared.
     pub(super) fn wording(&self, question: &Question) -> String {
         let mut planned = self.planned.lock().unwrap_or_else(PoisonError::into_inner);
         let statement = |(name, sql): &(&'static str, &'static str)| match planned.insert(name) {
@@ -348,39 +347,39 @@ impl Connection {
         question.0.iter().map(statement).collect()
     }
 
-    /// Takes the notices that came since the last call.
+    /// Drains the notices received since the last call.
     pub fn take_notices(&self) -> Vec<String> {
         self.notices.lock().unwrap_or_else(PoisonError::into_inner).drain(..).collect()
     }
 }
 
-/// One row of an answer. All values come as text.
+/// A result row in text format.
 #[derive(Debug)]
 pub struct Row(SimpleQueryRow);
 
 impl Row {
-    /// A column's text; `None` for NULL.
+    /// Returns a column's text, or `None` for NULL.
     pub fn optional(&self, column: &str) -> Result<Option<&str>, Error> {
         self.0.try_get(column).map_err(|_| Error::Answer(column.to_owned()))
     }
 
-    /// A column's text; NULL is an error.
+    /// Returns a column's text. NULL is an error.
     pub fn text(&self, column: &str) -> Result<&str, Error> {
         self.optional(column)?.ok_or_else(|| Error::Answer(column.to_owned()))
     }
 
-    /// A column parsed; NULL is an error.
+    /// Parses a column. NULL is an error.
     pub fn parse<T: FromStr>(&self, column: &str) -> Result<T, Error> {
         self.text(column)?.parse().map_err(|_| Error::Answer(column.to_owned()))
     }
 
-    /// A column parsed; `None` for NULL.
+    /// Parses a column, or returns `None` for NULL.
     pub fn parse_optional<T: FromStr>(&self, column: &str) -> Result<Option<T>, Error> {
         let parse = |t: &str| t.parse().map_err(|_| Error::Answer(column.to_owned()));
         self.optional(column)?.map(parse).transpose()
     }
 
-    /// A boolean; NULL is an error.
+    /// Parses a boolean column. NULL is an error.
     pub fn flag(&self, column: &str) -> Result<bool, Error> {
         match self.text(column)? {
             "t" => Ok(true),
@@ -389,14 +388,14 @@ impl Row {
         }
     }
 
-    /// A position; NULL is an error.
+    /// Parses an LSN column. NULL is an error.
     pub fn lsn(&self, column: &str) -> Result<Lsn, Error> {
         self.parse(column)
     }
 }
 
-/// Quotes a string for a statement, whatever `standard_conforming_strings` is. Total, except that
-/// PostgreSQL has no NUL in strings: it is left out.
+/// Quotes a SQL string literal, regardless of `standard_conforming_strings`. Accepts any input, but
+/// drops NUL characters, which PostgreSQL strings cannot contain.
 pub fn literal(value: &str) -> String {
     let escaped = value.replace('\0', "").replace('\\', "\\\\").replace('\'', "''");
     format!("E'{escaped}'")

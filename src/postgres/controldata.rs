@@ -1,7 +1,6 @@
-//! What a data directory says about itself without a server: `pg_control` and `PG_VERSION`.
+//! Inspects a data directory without a running server, using `pg_control` and `PG_VERSION`.
 //!
-//! Owns the parser of `pg_controldata`'s output (PostgreSQL manual, "pg_controldata"); the output
-//! is that of LC_MESSAGES=C.
+//! Parses the output of `pg_controldata` with LC_MESSAGES=C (PostgreSQL manual, "pg_controldata").
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,32 +15,27 @@ use crate::os_user::{self, Command, OsUser};
 
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// Why nothing is known about a data directory.
+/// Errors from inspecting a data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A line is missing or is not what it should be.
+    /// An output line is missing or malformed.
     #[error("pg_controldata printed no usable line {field:?} (found {found:?})")]
     Field {
-        /// The name of the line.
+        /// Label of the line.
         field: &'static str,
-        /// Its value, if there was one.
+        /// The value, if the line is present.
         found: Option<String>,
     },
     /// The checksum of `pg_control` is wrong.
     #[error("the control file is corrupt: pg_controldata says {warning:?}")]
-    Corrupt {
-        /// Its warning.
-        warning: String,
-    },
-    /// The program failed.
+    Corrupt { warning: String },
     #[error(transparent)]
     Run(#[from] os_user::Error),
-    /// A file could not be read.
     #[error(transparent)]
     File(#[from] files::Error),
 }
 
-/// State of a database cluster as its control file has it.
+/// The database cluster state in `pg_control`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClusterState {
     /// Never started.
@@ -50,9 +44,9 @@ pub enum ClusterState {
     ShutDown,
     /// Stopped cleanly as a standby.
     ShutDownInRecovery,
-    /// Killed while it stopped.
+    /// Killed during shutdown.
     ShuttingDown,
-    /// Killed during crash recovery, or in it.
+    /// In crash recovery, or killed during it.
     InCrashRecovery,
     /// Killed as a standby, or running as one.
     InArchiveRecovery,
@@ -74,7 +68,7 @@ impl ClusterState {
         })
     }
 
-    /// Whether the server replayed the log of another one when it was seen last.
+    /// Whether the server last ran as a standby.
     pub fn is_standby(self) -> bool {
         matches!(self, Self::ShutDownInRecovery | Self::InArchiveRecovery)
     }
@@ -85,41 +79,39 @@ impl ClusterState {
     }
 }
 
-/// The content of `pg_control`, as far as it matters here.
+/// The fields of `pg_control` that Quorate uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ControlData {
-    /// Database system identifier.
     pub system_id: SystemId,
     /// Catalog version: two data directories with different ones cannot replicate.
     pub catalog_version: u64,
-    /// State.
     pub state: ClusterState,
-    /// Latest checkpoint.
+    /// LSN of the latest checkpoint.
     pub checkpoint: Lsn,
-    /// Where recovery starts.
+    /// LSN at which recovery starts.
     pub redo: Lsn,
     /// Timeline of the latest checkpoint.
     pub timeline: Timeline,
-    /// The one before it, if the checkpoint ended a recovery; else the same.
+    /// The previous timeline if the checkpoint ended a recovery; otherwise the current one.
     pub previous_timeline: Timeline,
-    /// A standby must replay to here before it is consistent; 0/0 for a primary.
+    /// LSN that a standby must replay to before it is consistent; 0/0 for a primary.
     pub min_recovery: Lsn,
-    /// Timeline of that position; 0 for a primary.
+    /// Timeline of the minimum recovery LSN; 0 for a primary.
     pub min_recovery_timeline: Timeline,
-    /// Set while a copy has not reached the end of its backup.
+    /// Set until a base backup has been replayed to its end.
     pub backup_end_required: bool,
     /// Whether hint bits are logged.
     pub wal_log_hints: bool,
     /// 0 without page checksums.
     pub checksum_version: u32,
-    /// Bytes of a WAL segment.
+    /// WAL segment size in bytes.
     pub segment_bytes: u64,
     /// Settings that a standby must not have lower than they were when this WAL was written, with
     /// their values (PostgreSQL manual, section 27.4.3).
     pub floor: BTreeMap<&'static str, u64>,
 }
 
-/// The settings of [`ControlData::floor`], and how `pg_controldata` calls them.
+/// The settings of [`ControlData::floor`], with their labels in the output of `pg_controldata`.
 pub const FLOOR: [(&str, &str); 5] = [
     ("max_connections", "max_connections setting"),
     ("max_worker_processes", "max_worker_processes setting"),
@@ -134,18 +126,19 @@ impl ControlData {
         self.wal_log_hints || self.checksum_version != 0
     }
 
-    /// How far a standby is known to have replayed.
+    /// Returns the LSN up to which a standby is known to have replayed.
     pub fn replayed(&self) -> Lsn {
         self.checkpoint.max(self.min_recovery)
     }
 
-    /// The newest timeline that the control file knows: where PostgreSQL begins its search.
+    /// Returns the newest timeline in `pg_control`, where PostgreSQL starts its search for newer
+    /// ones.
     pub fn newest_timeline(&self) -> Timeline {
         self.timeline.max(self.min_recovery_timeline)
     }
 }
 
-/// Parses what `pg_controldata` prints. Total: any text gives a value or an error.
+/// Parses the output of `pg_controldata`. Never panics.
 pub fn parse(text: &str) -> Result<ControlData, Error> {
     let mut lines = BTreeMap::new();
     for line in text.lines() {
@@ -218,8 +211,8 @@ pub async fn read(binaries: &Binaries, user: &OsUser, pgdata: &Path) -> Result<C
     judge(&output.stdout, &output.stderr)
 }
 
-/// Up to PostgreSQL 16 it warns where it prints the rest, from 17 on on its standard error; it ends
-/// with status 0 all the same. Whatever it warns of, no line is to be believed then.
+/// Parses the output unless it contains a warning, after which no value can be trusted. Warnings go
+/// to stdout up to PostgreSQL 16 and to stderr since 17. The exit status is 0 either way.
 fn judge(stdout: &str, stderr: &str) -> Result<ControlData, Error> {
     match stderr.lines().find(|line| line.to_ascii_lowercase().contains("warning:")) {
         Some(line) => Err(Error::Corrupt { warning: line.trim().to_owned() }),
@@ -227,14 +220,14 @@ fn judge(stdout: &str, stderr: &str) -> Result<ControlData, Error> {
     }
 }
 
-/// Offset of the state in `pg_control`: behind the system identifier and two version numbers. It
-/// has been there in every version (PostgreSQL's `ControlFileData`).
+/// Offset of the state in `pg_control`, after the system identifier and two version numbers. It is
+/// the same in every version (PostgreSQL's `ControlFileData`).
 const STATE_OFFSET: u64 = 16;
 /// `DB_SHUTDOWNED`.
 const STATE_SHUT_DOWN: u32 = 1;
 
-/// Whether the control file says that a primary was stopped cleanly: its shutdown checkpoint is
-/// written. Reads the file itself and starts no program, so it can be asked again and again.
+/// Checks whether `pg_control` shows a cleanly stopped primary, with its shutdown checkpoint
+/// written. Reads the file directly, so it is cheap enough to poll.
 pub fn is_shut_down(pgdata: &Path) -> Result<bool, files::Error> {
     use std::os::unix::fs::FileExt;
     let path = pgdata.join("global/pg_control");
@@ -245,28 +238,26 @@ pub fn is_shut_down(pgdata: &Path) -> Result<bool, files::Error> {
     Ok(u32::from_ne_bytes(state) == STATE_SHUT_DOWN)
 }
 
-/// What is at the place of a data directory.
+/// The result of inspecting a data directory's path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DataDirectory {
-    /// Nothing.
     Absent,
-    /// An empty directory.
     Empty,
-    /// Something else: nothing may be made here, and nothing be removed.
+    /// Not a data directory. Nothing may be created or removed here.
     Foreign {
-        /// What it lacks.
+        /// The reason why it is not a data directory.
         why: String,
     },
     /// A data directory of another major version.
     OtherVersion {
-        /// The content of its `PG_VERSION`.
+        /// Content of its `PG_VERSION`.
         found: String,
     },
-    /// A data directory of ours.
+    /// A data directory of the expected major version.
     Present(ControlData),
 }
 
-/// Looks at what is at `pgdata`.
+/// Classifies the contents of `pgdata`.
 pub async fn inspect(
     binaries: &Binaries,
     user: &OsUser,
@@ -284,7 +275,7 @@ pub async fn inspect(
     }
 }
 
-/// What the names in a directory say.
+/// Classification of a directory by the files in it.
 enum Presence {
     Absent,
     Empty,

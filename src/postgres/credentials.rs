@@ -1,7 +1,7 @@
-//! Users and passwords of our own connections.
+//! User names and passwords for Quorate's own connections.
 //!
-//! Owns where passwords may be: in files of mode 0600, in memory, and in a password file for
-//! PostgreSQL's programs (PostgreSQL manual, section 34.16). Never in arguments, settings, logs or
+//! Passwords exist only in files of mode 0600, in memory, and in a password file for PostgreSQL's
+//! programs (PostgreSQL manual, section 34.16). They never appear in arguments, settings, logs or
 //! errors.
 
 use std::fmt;
@@ -12,44 +12,30 @@ use std::path::{Path, PathBuf};
 use crate::files;
 use crate::os_user::OsUser;
 
-/// Longest password that is accepted, in bytes.
+/// Maximum password length in bytes.
 const PASSWORD_BYTES_MAX: usize = 512;
 
-/// Why a password was not taken.
+/// Errors from loading credentials.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Others could read it.
     #[error(
         "{} has mode {mode:04o}, so others can read the password in it; run: chmod 600 {}",
         path.display(), path.display()
     )]
-    Mode {
-        /// The file.
-        path: PathBuf,
-        /// Its mode.
-        mode: u32,
-    },
-    /// Not a password that works everywhere.
+    Mode { path: PathBuf, mode: u32 },
     #[error(
         "{} holds no usable password: it must be one line of 1 to {PASSWORD_BYTES_MAX} bytes of \
          UTF-8 without control characters", path.display()
     )]
-    Content {
-        /// The file.
-        path: PathBuf,
-    },
-    /// A user name that PostgreSQL would cut or that needs care everywhere.
+    Content { path: PathBuf },
+    /// A user name that PostgreSQL would truncate or that would need quoting.
     #[error("{name:?} is not a usable user name: 1 to 63 characters of a-z, 0-9 and '_'")]
-    UserName {
-        /// The name.
-        name: String,
-    },
-    /// A file operation failed.
+    UserName { name: String },
     #[error(transparent)]
     File(#[from] files::Error),
 }
 
-/// A password. It is never shown.
+/// A password whose `Debug` output is redacted.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Password(String);
 
@@ -60,14 +46,14 @@ impl fmt::Debug for Password {
 }
 
 impl Password {
-    /// Takes a password, or gives `None` where it is not one line of 1 to 512 bytes.
+    /// Returns `None` unless `text` is a single line of 1 to 512 bytes.
     pub fn new(text: impl Into<String>) -> Option<Self> {
         let text = text.into();
         let fits = (1..=PASSWORD_BYTES_MAX).contains(&text.len());
         (fits && !text.chars().any(char::is_control)).then_some(Self(text))
     }
 
-    /// Reads a password from a file that only its owner can read. One newline at the end is cut.
+    /// Reads a password from a file that only its owner can read. Strips one trailing newline.
     pub fn load(path: &Path) -> Result<Self, Error> {
         let error = |action, e| files::Error::new(action, path, e);
         let file = std::fs::OpenOptions::new()
@@ -89,13 +75,13 @@ impl Password {
         Self::new(line.strip_suffix('\r').unwrap_or(line)).ok_or_else(content)
     }
 
-    /// The password itself, for a connection.
+    /// Returns the plaintext, for authentication.
     pub fn reveal(&self) -> &str {
         &self.0
     }
 
-    /// Its SCRAM verifier with a fresh salt: what `pg_authid` stores (PostgreSQL manual, section
-    /// 53.8). The password cannot be got back from it.
+    /// Returns a SCRAM verifier with a fresh salt, as stored in `pg_authid` (PostgreSQL manual,
+    /// section 53.8). The password cannot be recovered from it.
     pub fn verifier(&self) -> String {
         postgres_protocol::password::scram_sha_256(self.0.as_bytes())
     }
@@ -109,7 +95,7 @@ pub struct Login {
 }
 
 impl Login {
-    /// Checks the user's name.
+    /// Validates the user name.
     pub fn new(user: impl Into<String>, password: Password) -> Result<Self, Error> {
         let name = user.into();
         let plain = name.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_'));
@@ -121,18 +107,17 @@ impl Login {
         }
     }
 
-    /// The user.
     pub fn user(&self) -> &str {
         &self.user
     }
 
-    /// Its line of a password file, for every host and database (PostgreSQL manual, section 34.16).
+    /// Returns the password file line for all hosts and databases (PostgreSQL manual, section
+    /// 34.16).
     pub fn passfile_line(&self) -> String {
         let escape = |s: &str| s.replace('\\', "\\\\").replace(':', "\\:");
         format!("*:*:*:{}:{}\n", escape(&self.user), escape(&self.password.0))
     }
 
-    /// The password.
     pub fn password(&self) -> &Password {
         &self.password
     }
@@ -152,21 +137,20 @@ pub struct Credentials {
 /// A user and the file with its password.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LoginSource {
-    /// The user.
     pub user: String,
-    /// The file: one line, mode 0600.
+    /// Must contain one line and have mode 0600.
     pub password_file: PathBuf,
 }
 
 impl LoginSource {
-    /// Reads the file.
+    /// Reads the password file.
     pub fn load(&self) -> Result<Login, Error> {
         Login::new(self.user.clone(), Password::load(&self.password_file)?)
     }
 }
 
 impl Credentials {
-    /// Reads all three.
+    /// Reads all three password files.
     pub fn load(
         superuser: &LoginSource,
         replication: &LoginSource,
@@ -179,13 +163,14 @@ impl Credentials {
         })
     }
 
-    /// The content of the password file for PostgreSQL's programs: the replication user and the
-    /// rewind user, for every host. The superuser's password is not in it.
+    /// Renders the password file for PostgreSQL's programs: the replication and rewind users, for
+    /// all hosts. It omits the superuser's password.
     fn passfile(&self) -> String {
         [&self.replication, &self.rewind].map(Login::passfile_line).concat()
     }
 
-    /// Writes a password file with the superuser alone, for the operator: mode 0600, of `owner`.
+    /// Writes a password file with only the superuser, for the operator. It has mode 0600 and
+    /// belongs to `owner`.
     pub fn write_superuser_passfile(&self, path: &Path, owner: &OsUser) -> Result<bool, Error> {
         let content = self.superuser.passfile_line();
         Ok(files::write_if_changed(path, content.as_bytes(), 0o600, owner)?)

@@ -1,7 +1,7 @@
-//! The end of a log: what a stopped server has of WAL behind a position is taken away.
+//! Truncates a stopped server's WAL at a given LSN.
 //!
-//! Owns that a data directory whose recovery stopped at a target replays nothing more when it is started
-//! as a standby: its log ends there, as if no more had ever come.
+//! A data directory whose recovery stopped at a target must replay nothing further when it starts
+//! as a standby. After truncation, its WAL ends there as if no more had been received.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -13,13 +13,14 @@ use crate::files::{self, Error};
 use crate::history::History;
 use crate::wal::{FIRST_HEADER_BYTES, Segment, segments};
 
-/// Bytes that are written at once.
+/// Size in bytes of each write of zeros.
 const ZEROS: usize = 1 << 20;
 
-/// Ends the log in `wal_dir` at `end`, durably. `history` is that of the timeline by which the server
-/// replayed to there.
+/// Durably truncates the WAL in `wal_dir` at `end`. `history` is the history of the timeline along
+/// which the server replayed to that LSN.
 pub fn cut(wal_dir: &Path, history: &History, end: Lsn, segment_bytes: u64) -> Result<(), Error> {
-    // Behind a boundary there is a header of a page first, and no record yet.
+    // A segment starts with a page header, so an LSN within it is equivalent to the segment
+    // boundary.
     let beyond = end.0 % segment_bytes.max(1);
     let end = if beyond <= FIRST_HEADER_BYTES { Lsn(end.0 - beyond) } else { end };
     let last = Lsn(end.0.saturating_sub(1));
@@ -35,8 +36,8 @@ pub fn cut(wal_dir: &Path, history: &History, end: Lsn, segment_bytes: u64) -> R
             files::remove_if_exists(&older)?;
         }
     }
-    // A segment is read by the newest timeline that begins in it, also for the log before that. Such a
-    // timeline may begin behind the end.
+    // A segment is read from the file of the newest timeline that starts in it, even for earlier
+    // WAL. That timeline may start after `end`.
     let path = wal_dir.join(last.file_name(segment_bytes));
     match newest {
         Some((found, at)) if found != last => files::rename(&at, &path)?,
@@ -47,8 +48,9 @@ pub fn cut(wal_dir: &Path, history: &History, end: Lsn, segment_bytes: u64) -> R
     files::sync_dir(wal_dir)
 }
 
-/// Ends each ancestor of `history` where that has left it. A standby that cannot get the first segment of a timeline reads
-/// its parent's instead, and would replay there what a deposed primary wrote.
+/// Truncates each ancestor timeline of `history` at its switch point. A standby that cannot get a
+/// timeline's first segment reads the parent's instead, and would replay WAL written by a deposed
+/// primary.
 pub fn cut_ancestors(wal_dir: &Path, history: &History, segment_bytes: u64) -> Result<(), Error> {
     for segment in segments(wal_dir, segment_bytes)? {
         if history.entries.iter().all(|e| e.timeline != segment.timeline) {
@@ -65,7 +67,7 @@ pub fn cut_ancestors(wal_dir: &Path, history: &History, segment_bytes: u64) -> R
     files::sync_dir(wal_dir)
 }
 
-/// Writes zeros from `from` to `to`.
+/// Zeroes the byte range from `from` to `to`, and syncs the file.
 fn clear(path: &Path, from: u64, to: u64) -> std::io::Result<()> {
     let file: File = OpenOptions::new().write(true).open(path)?;
     let zeros = vec![0; ZEROS];
@@ -112,7 +114,7 @@ mod tests {
             (4 * MIB + 500, &[(1, 1), (1, 2), (2, 3), (2, 4)], 500),
             (4 * MIB, &[(1, 1), (1, 2), (2, 3)], MIB),
             (4 * MIB + 40, &[(1, 1), (1, 2), (2, 3)], MIB),
-            // Before timeline 2 begins that never was.
+            // Truncating before timeline 2 starts discards that timeline.
             (3 * MIB + 700, &[(1, 1), (1, 2), (1, 3)], 700),
             (3 * MIB, &[(1, 1), (1, 2)], MIB),
         ];

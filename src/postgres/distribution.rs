@@ -1,9 +1,10 @@
-//! What of the distribution would start a server on a data directory, and how that is turned off.
+//! Finds and disables the distribution's mechanisms that would start PostgreSQL on a data
+//! directory.
 //!
-//! Owns Debian's `start.conf` (`pg_createcluster(1)`) and the units of systemd that name the
-//! directory (`systemd.unit(5)`). A unit is masked and not disabled: whether it was enabled stays as
-//! it was, so that `systemctl unmask` undoes all of it. What was done is kept beside the old
-//! configuration, as a script that undoes it.
+//! These are Debian's `start.conf` (`pg_createcluster(1)`) and systemd units that name the
+//! directory (`systemd.unit(5)`). A unit is masked rather than disabled, which preserves its
+//! enabled state, so `systemctl unmask` fully reverts the change. A script that undoes all changes
+//! is saved next to the original configuration.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,60 +18,53 @@ use crate::adopt::Settings;
 use crate::files;
 use crate::os_user::{self, Command, OsUser};
 
-/// How long `systemctl mask` may take: it waits for systemd to read all of its units again.
+/// Timeout for `systemctl mask`, which waits for systemd to reload all units.
 const MASK: Duration = Duration::from_secs(30);
-/// The script that undoes what was turned off, in the directory of what is kept aside.
+/// File name of the undo script in the directory of the saved configuration.
 pub const UNDO: &str = "undo.sh";
 
-/// Why it was not turned off.
+/// Errors from disabling autostart.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// `systemctl` failed.
     #[error("{unit} could not be masked: {source}; run as root: systemctl mask {unit}{}",
         if done.is_empty() { String::new() } else { format!("; done before: {done}") })]
     Mask {
-        /// The unit.
         unit: String,
-        /// Why.
         source: os_user::Error,
-        /// What was turned off before, and how that is undone; empty where nothing was.
+        /// Description of what was already disabled and how to undo it; empty if nothing was.
         done: String,
     },
-    /// It is known before that something cannot be turned off. Nothing was done.
+    /// A precheck found something that cannot be disabled. Nothing was changed.
     #[error("{why}")]
     Hindered {
-        /// Why, and what to do.
+        /// The reason and a hint.
         why: String,
     },
-    /// What would start a server is not known.
+    /// The autostart configuration could not be determined.
     #[error("what else would start a server on the data cannot be found out: {why}")]
-    Unclear {
-        /// Why.
-        why: String,
-    },
-    /// It says that it did it, and it is not so.
+    Unclear { why: String },
+    /// The step reported success but had no effect.
     #[error("{step} did not help: it would still be started; do it by hand")]
     StillOn {
-        /// What was to be done.
+        /// The step that had no effect.
         step: String,
     },
-    /// A file operation failed.
     #[error(transparent)]
     File(#[from] files::Error),
 }
 
-/// Where a machine keeps what starts its servers.
+/// Paths of the host's service configuration.
 #[derive(Debug, Clone)]
 pub struct Machine {
-    /// Debian's directory of configurations.
+    /// Debian's directory of cluster configurations.
     pub debian: PathBuf,
-    /// Is there while systemd runs, and has units for as long as it runs.
+    /// Directory of runtime units. It exists only while systemd runs.
     pub runtime_units: PathBuf,
-    /// Units of the operator, and masks.
+    /// Directory of the operator's units and masks.
     pub local_units: PathBuf,
-    /// Units of packages.
+    /// Directories of units installed by packages.
     pub vendor_units: Vec<PathBuf>,
-    /// The program that talks to systemd.
     pub systemctl: PathBuf,
 }
 
@@ -90,45 +84,43 @@ impl Default for Machine {
     }
 }
 
-/// A cluster of Debian's `pg_createcluster`.
+/// A cluster created by Debian's `pg_createcluster`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Debian {
-    /// Directory of its configuration.
+    /// Configuration directory.
     pub dir: PathBuf,
-    /// Its major version, as in paths.
+    /// Major version, as it appears in paths.
     pub version: String,
-    /// Its name.
     pub name: String,
 }
 
 impl Debian {
-    /// The unit of systemd that starts it.
+    /// Returns the name of the systemd unit that starts the cluster.
     pub fn unit(&self) -> String {
         format!("postgresql@{}-{}.service", self.version, self.name)
     }
 }
 
-/// Something that would start a server on the data directory.
+/// A mechanism that would start a server on the data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Starter {
-    /// Debian's `start.conf` allows it.
+    /// Debian's `start.conf` allows starting it.
     StartConf {
-        /// The file. It need not be there.
+        /// Path of the file, which may not exist.
         path: PathBuf,
-        /// What it says, if it is there.
+        /// The mode in the file, if it exists.
         mode: Option<&'static str>,
     },
-    /// A unit of systemd that is not masked.
+    /// A systemd unit that is not masked.
     Unit {
-        /// Its name.
         name: String,
-        /// Its file, where that lies in the place of a mask.
+        /// Path of the unit file, if it is where the mask would go.
         local: Option<PathBuf>,
     },
 }
 
 impl Starter {
-    /// What turns it off, for a person.
+    /// Describes how to disable it, for the operator.
     pub fn step(&self) -> String {
         match self {
             Self::StartConf { path, .. } => format!("write `disabled` into {}", path.display()),
@@ -136,7 +128,7 @@ impl Starter {
         }
     }
 
-    /// What was done, and how it is undone, for a person; empty where nothing was done.
+    /// Describes what was disabled and how to undo it. Empty if nothing was.
     fn all_done(done: &[&Self], script: &Path) -> String {
         if done.is_empty() {
             return String::new();
@@ -145,7 +137,7 @@ impl Starter {
         format!("{}; to undo it: sh {}", done.join(", "), script.display())
     }
 
-    /// What was done, for a person.
+    /// Describes the disabled state, for the operator.
     fn done(&self) -> String {
         match self {
             Self::StartConf { path, .. } => format!("{} says `disabled`", path.display()),
@@ -155,8 +147,8 @@ impl Starter {
 }
 
 impl Machine {
-    /// Why a starter cannot be turned off by `us` or by the user of PostgreSQL, and what to do, if
-    /// so.
+    /// Returns the reason and a hint if neither `us` nor the PostgreSQL OS user can disable
+    /// `starter`.
     pub fn hindrance(&self, starter: &Starter, us: &OsUser, postgres: &OsUser) -> Option<String> {
         match starter {
             Starter::Unit { name, local: Some(path) } => Some(format!(
@@ -186,12 +178,12 @@ impl Machine {
         }
     }
 
-    /// The clusters of Debian whose data is in this directory, by what their configuration says;
-    /// where that does not say it, by the name of the directory. Read this with the rights of
-    /// PostgreSQL's user ([`OsUser::act`]), who may write there.
+    /// Finds the Debian clusters that use this data directory, by their `data_directory` or, if
+    /// that is unset, by the directory's name. Call this as the PostgreSQL OS user
+    /// ([`OsUser::act`]), who can write those files.
     ///
     /// # Errors
-    /// The configuration of one cannot be read, so whose data it has is not known.
+    /// A cluster's configuration cannot be read, so its data directory is unknown.
     pub fn debian(&self, pgdata: &Path) -> Result<Vec<Debian>, Error> {
         let own = real(pgdata);
         let mut found = Vec::new();
@@ -216,11 +208,11 @@ impl Machine {
         Ok(found)
     }
 
-    /// Everything that would start a server on this directory, at boot or when it is asked for by
-    /// name. `postgres` is the user of PostgreSQL.
+    /// Finds everything that would start a server on this directory, at boot or on request.
+    /// `postgres` is the PostgreSQL OS user.
     ///
     /// # Errors
-    /// Something cannot be read: what would start a server is not known.
+    /// A file cannot be read, so the list would be incomplete.
     pub fn starters(&self, pgdata: &Path, postgres: &OsUser) -> Result<Vec<Starter>, Error> {
         let mut starters = Vec::new();
         let debian = files::as_user(postgres, &self.debian, || {
@@ -251,7 +243,7 @@ impl Machine {
         Ok(starters)
     }
 
-    /// How the server on this directory is stopped, for a person.
+    /// Returns a hint with the command that stops the server on this directory.
     pub fn stop_hint(&self, pgdata: &Path, postgres: &OsUser) -> String {
         let debian = files::as_user(postgres, &self.debian, || self.debian(pgdata));
         if let Some(d) = debian.unwrap_or_default().first() {
@@ -271,25 +263,25 @@ impl Machine {
         [&self.local_units, &self.runtime_units].into_iter().chain(&self.vendor_units)
     }
 
-    /// Whether it is masked for good: a mask of `systemctl mask --runtime` ends with a restart of the
-    /// machine.
+    /// Checks whether a unit is masked permanently. `systemctl mask --runtime` lasts only until
+    /// reboot.
     fn is_masked(&self, unit: &str) -> bool {
         let path = self.local_units.join(unit);
         let empty = || std::fs::metadata(&path).is_ok_and(|m| m.is_file() && m.len() == 0);
         std::fs::read_link(&path).is_ok_and(|to| to == Path::new("/dev/null")) || empty()
     }
 
-    /// Units that start a server on this directory.
+    /// Returns the units that start a server on this directory.
     fn units_on(&self, own: &Path, debian: &[Debian]) -> Result<Vec<String>, Error> {
         let dirs: Vec<&Path> = self.unit_dirs().map(PathBuf::as_path).collect();
         Ok(units::on(&dirs, own, debian)?)
     }
 
-    /// Turns all of this off. A script that undoes everything is in `aside` before anything is
-    /// changed. Nothing is done twice. Says what was done, for a person.
+    /// Disables everything that would start a server on `pgdata`, and returns a description of the
+    /// changes. Writes the undo script to `aside` before changing anything. Idempotent.
     ///
     /// # Errors
-    /// Something could not be turned off; what was turned off before stays so, and is said.
+    /// Something could not be disabled. Earlier changes stay in effect and are reported.
     pub async fn turn_off(
         &self,
         pgdata: &Path,
@@ -328,7 +320,8 @@ impl Machine {
         Ok(Some(Starter::all_done(&done, &script)))
     }
 
-    /// Looks whether all of it can be turned off, keeps how it is undone, and changes files.
+    /// Checks that everything can be disabled, writes the undo script, and updates the `start.conf`
+    /// files.
     fn begin(
         &self,
         starters: &[Starter],
@@ -366,7 +359,7 @@ impl Machine {
     }
 }
 
-/// Files may lie on a disk that hangs: no thread waits for them that others need.
+/// Runs file I/O on a blocking thread, so that a hung disk does not stall the runtime.
 async fn on_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
@@ -378,7 +371,7 @@ fn real(path: &Path) -> PathBuf {
     std::fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf())
 }
 
-/// Whether something is there, seen through links.
+/// Checks whether a path exists, following symlinks.
 fn is_there(path: &Path) -> Result<bool, files::Error> {
     match std::fs::metadata(path) {
         Ok(_) => Ok(true),
@@ -392,8 +385,9 @@ fn is_absent(error: &std::io::Error) -> bool {
     matches!(error.kind(), NotFound | NotADirectory)
 }
 
-/// Names in a directory, sorted; none where there is no such directory. Names that no program of the
-/// distribution makes are left out: they are to be put into a script.
+/// Returns the sorted names in a directory, or none if it does not exist. Skips names with
+/// shell-special characters: distribution tools never create them, and the names end up in a
+/// script.
 fn entries(dir: &Path) -> Result<Vec<String>, files::Error> {
     let failed = |e| files::Error::new("list", dir, e);
     let all = match std::fs::read_dir(dir) {

@@ -1,11 +1,10 @@
-//! Whether PostgreSQL would start with other settings, found out without starting it.
+//! Checks whether PostgreSQL would start with given settings, without starting it.
 //!
-//! Owns the questions to `postgres -C`. For an ordinary setting it only reads the configuration.
-//! For one that is computed at a start, which exist since 15, it goes the way of a start up to the
-//! shared memory and the sockets: combinations of settings are judged, libraries loaded, TLS set up
-//! with its certificate, key and ciphers. For that it locks the data directory. So it is asked in a
-//! directory of its own, where everything is a link to what is in the real one but the lock.
-//! PostgreSQL's documentation of it: manual, reference page of `postgres`, option `-C`.
+//! Uses `postgres -C` (see that option on the `postgres` reference page). For an ordinary setting,
+//! it only reads the configuration. For a runtime-computed setting, available since 15, it runs
+//! startup up to shared memory and sockets: it validates combinations of settings, loads libraries,
+//! and sets up TLS with its certificate, key and ciphers. That locks the data directory, so it runs
+//! in a scratch directory with symlinks to everything in the real one except the lock file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -24,14 +23,14 @@ use crate::os_user::{self, Command, OsUser, Output};
 use crate::start::Error;
 use crate::{conf, files, libraries, tls};
 
-/// How long reading a configuration may take.
+/// Timeout for reading a configuration.
 const READ: Duration = Duration::from_secs(10);
-/// How long a dry start may take, which nobody has to wait for.
+/// Timeout for a dry start. It is short because the check is optional.
 const START: Duration = Duration::from_secs(4);
 /// The first version with a setting that is computed at a start after libraries and TLS.
 const START_MAJOR: u32 = 15;
 const COMPUTED: &str = "shared_memory_size";
-/// What is said by the machine, and not of the settings.
+/// Error texts that indicate a problem with the host rather than the settings.
 const OF_THE_MACHINE: &[&str] = &[
     "control file",
     "lock file",
@@ -44,17 +43,18 @@ const OF_THE_MACHINE: &[&str] = &[
     "data directory",
     "could not access the server configuration file",
 ];
-/// How the directories of dry starts are named.
+/// Name prefix of the scratch directories.
 const SCRATCH: &str = "dry-start-";
-/// The configuration that is asked about.
+/// Name of the temporary configuration file under test.
 const CHECKED: &str = "quorate.check.conf";
 
-/// Asks PostgreSQL whether it would take the operator's settings, and start with them, without
-/// touching those in force. What is wrong with those that are in force as well is no fault of the
-/// new ones.
+/// Asks PostgreSQL whether it would accept the operator's settings and start with them, without
+/// changing the active ones. A startup failure that the active settings also have is not blamed on
+/// the new ones.
 ///
 /// # Errors
-/// [`Error::Settings`]: it would not. Anything else: that is not known.
+/// [`Error::Settings`] if the settings are rejected. Any other error means that the result is
+/// unknown.
 pub async fn check_settings(
     binaries: &Binaries,
     user: &OsUser,
@@ -75,7 +75,7 @@ pub async fn check_settings(
         operator.iter().filter(is_new).map(|(k, v)| (k.clone(), v.clone())).collect();
     let (at, content, owner) = (path.clone(), text.clone(), user.clone());
     off(move || files::write_atomic(&at, content.as_bytes(), 0o600, &owner)).await??;
-    // One question tells where libraries are looked for, and whether the files can be read at all.
+    // One call returns the library search path and shows whether the files can be parsed.
     let asked = read(binaries, user, &layout.pgdata, &path, "dynamic_library_path").await;
     off(move || files::remove_if_exists(&path)).await??;
     let output = asked?;
@@ -101,15 +101,15 @@ pub async fn check_settings(
     }
     let Some(message) = start(binaries, user, layout, Some(&text)).await? else { return Ok(()) };
     if start(binaries, user, layout, None).await?.is_some() {
-        // What is in force would not start either: a change must be able to mend one fault after
-        // the other.
+        // The active settings would not start either. The operator must be able to fix one fault at
+        // a time.
         return Ok(());
     }
     Err(Error::Settings { message })
 }
 
-/// Where the operator says himself how the server encrypts, our settings for that go: these lines make
-/// it so already.
+/// Returns overrides that cancel our TLS settings if the operator configures TLS, as will happen
+/// once the change is applied.
 fn encryption(operator: &BTreeMap<String, String>) -> Result<String, Error> {
     if !operator.keys().any(|name| tls::is_operators(name)) {
         return Ok(String::new());
@@ -123,7 +123,7 @@ fn encryption(operator: &BTreeMap<String, String>) -> Result<String, Error> {
     Ok(conf::render_lines(&all)?)
 }
 
-/// Does what waits for the disk where it holds up no task.
+/// Runs disk I/O on a blocking thread.
 async fn off<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
     let unfinished = |e: tokio::task::JoinError| Error::Unknown { why: e.to_string() };
     tokio::task::spawn_blocking(work).await.map_err(unfinished)
@@ -133,11 +133,11 @@ fn is_of_the_machine(message: &str) -> bool {
     message.is_empty() || OF_THE_MACHINE.iter().any(|words| message.contains(words))
 }
 
-/// What PostgreSQL would say to a start with what lies in the data directory now, where it would not
-/// start. Always `None` before version 15. The server may run.
+/// Returns PostgreSQL's error if it would not start with the current configuration files. Always
+/// `None` before version 15. The server may be running.
 ///
 /// # Errors
-/// That cannot be found out.
+/// The result cannot be determined.
 pub async fn would_say(
     binaries: &Binaries,
     user: &OsUser,
@@ -167,22 +167,23 @@ async fn read(
     Ok(command.run().await?)
 }
 
-/// Goes the way of a start with `text` as the configuration, or with the one that is there. Returns
-/// what PostgreSQL said where it would not start.
+/// Runs a dry start with `text` as the configuration, or with the current one. Returns PostgreSQL's
+/// error if it would not start.
 async fn start(
     binaries: &Binaries,
     user: &OsUser,
     layout: &Layout,
     text: Option<&str>,
 ) -> Result<Option<String>, Error> {
-    // One of its own: what an attempt that nobody waits for any more goes on with, it does there.
+    // Use a unique directory, so that an abandoned attempt that is still running cannot interfere.
     static ATTEMPTS: AtomicU64 = AtomicU64::new(0);
     let number = ATTEMPTS.fetch_add(1, Ordering::Relaxed);
     let name = format!("{SCRATCH}{}-{number}", std::process::id());
     let _attempt = Attempt::begin(name.clone());
     let (layout, owner, text) = (layout.clone(), user.clone(), text.map(str::to_owned));
     let (dir, config) = off(move || {
-        // Beside the data: a path can leave the data directory, such as ../tls/server.crt.
+        // Prefer a sibling of the data directory, so that relative paths such as
+        // `../tls/server.crt` resolve.
         let pgdata = fs::canonicalize(&layout.pgdata)?;
         let beside = pgdata.parent().zip(pgdata.file_name()).map(|(above, own)| {
             let mut prefix = OsString::from(".");
@@ -195,7 +196,7 @@ async fn start(
         for (above, prefix) in beside.into_iter().chain([elsewhere]) {
             match make(&above, &prefix, &name, &layout.pgdata, &owner, text.clone()) {
                 Ok(made) => return Ok(made),
-                // Nothing may be written there, say.
+                // For example, the parent directory is not writable.
                 Err(e) => last = e,
             }
         }
@@ -212,21 +213,21 @@ async fn start(
         .arg("-D")
         .arg(&dir)
         .args(assign("config_file", config.as_os_str()))
-        // Else a directory that the files name would be locked.
+        // Otherwise, a `data_directory` from the configuration files would be locked.
         .args(assign("data_directory", dir.as_os_str()))
-        // What it says is to come here, and in a form that is known.
+        // Send messages to our stderr pipe, in a known format.
         .args(assign("log_destination", OsStr::new("stderr")))
         .args(assign("log_line_prefix", OsStr::new("")))
         .args(assign("log_min_messages", OsStr::new("warning")))
         .args(["-C", COMPUTED])
         .run()
         .await;
-    // Where nobody waits for its end, the next one removes it.
+    // If this attempt is canceled, the next one removes the directory.
     let removed = off(move || remove(&dir)).await?;
     debug!(?removed, "a dry start has ended");
     let output = match output {
         Ok(output) => output,
-        // It says nothing of the settings that nobody had the time to find out.
+        // A timeout says nothing about the settings.
         Err(e @ os_user::Error::Deadline { .. }) => {
             return Err(Error::Unknown { why: e.to_string() });
         }
@@ -240,8 +241,8 @@ async fn start(
     }
 }
 
-/// Names of the directories of attempts that somebody waits for. The worker and the readiness checks
-/// start attempts independently, and must not sweep each other's directory.
+/// Directory names of the attempts in progress. The worker and the readiness checks start attempts
+/// independently, and must not sweep each other's directory.
 static RUNNING: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 fn running() -> MutexGuard<'static, BTreeSet<String>> {
@@ -271,7 +272,7 @@ fn remove(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Removes what attempts of this member have left that nobody waited for.
+/// Removes scratch directories left by this member's abandoned attempts.
 fn sweep(above: &Path, prefix: &str) -> io::Result<()> {
     for entry in fs::read_dir(above)? {
         let entry = entry?;
@@ -287,7 +288,7 @@ fn sweep(above: &Path, prefix: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes the directory below `above`, and returns it with the configuration in it.
+/// Creates the scratch directory in `above`. Returns its path and that of the configuration file.
 fn make(
     above: &Path,
     prefix: &OsStr,
@@ -309,7 +310,8 @@ fn make(
     config.map(|config| (dir, config))
 }
 
-/// Links to everything that is in the data directory but its lock.
+/// Symlinks everything in the data directory except the lock file, and returns the configuration
+/// file's path.
 fn fill(dir: &Path, pgdata: &Path, user: &OsUser, text: Option<String>) -> io::Result<PathBuf> {
     for entry in fs::read_dir(pgdata)? {
         let name = entry?.file_name();
@@ -324,7 +326,7 @@ fn fill(dir: &Path, pgdata: &Path, user: &OsUser, text: Option<String>) -> io::R
     Ok(path)
 }
 
-/// What PostgreSQL gave up with, without what only warns, and without times and process numbers.
+/// Extracts PostgreSQL's error messages, without warnings, timestamps and PIDs.
 fn said(output: &Output) -> String {
     let lines = output.stderr.lines().filter(|l| !l.trim().is_empty() && !l.contains("WARNING:"));
     let plain = |line: &str| {
@@ -335,17 +337,17 @@ fn said(output: &Output) -> String {
     lines.map(plain).take(5).collect::<Vec<_>>().join("; ")
 }
 
-/// The program that tells whether a user may read a file.
+/// The program used to check whether a user can read a file.
 const TEST: &str = "/usr/bin/test";
 
-/// Before 15 PostgreSQL cannot be asked about TLS: at least its files have to be there.
+/// Checks that the TLS files are readable. Before version 15, a dry start cannot validate TLS.
 async fn check_tls_files(
     user: &OsUser,
     layout: &Layout,
     operator: &BTreeMap<String, String>,
     changed: &BTreeMap<String, String>,
 ) -> Result<(), Error> {
-    // What is in force already is not for this change to mend.
+    // A change need not fix TLS settings that it does not touch.
     let concerned = changed.keys().any(|name| name.to_ascii_lowercase().starts_with("ssl"));
     if !concerned || !Path::new(TEST).exists() {
         return Ok(());
@@ -368,7 +370,7 @@ async fn check_tls_files(
             continue;
         }
         let path = layout.pgdata.join(file);
-        // As its user: ours may read more.
+        // Run as the PostgreSQL OS user, because ours may have more privileges.
         let test = Command::new(Path::new(TEST), user, READ).arg("-r").arg(&path);
         let readable = test.run().await?.success;
         if !readable {

@@ -1,11 +1,11 @@
-//! Making a slot that nobody uses forget the `xmin` that it holds back.
+//! Clears the `xmin` of an inactive physical replication slot, using a minimal replication
+//! connection.
 //!
-//! Owns a minimal replication connection. A physical slot keeps the `xmin` of the last feedback of
-//! its standby (PostgreSQL manual, section 27.2.6), also while the standby is away: dead rows are
-//! then kept on the whole cluster. No function takes it back, and a copy of the slot copies it
-//! (measured on 15). What does is a feedback message without an `xmin` (manual, section 55.4): it
-//! is sent here in the standby's stead. The slot keeps its WAL, and nothing has to be undone where
-//! this is interrupted.
+//! A physical slot keeps the `xmin` from its standby's last feedback (PostgreSQL manual, section
+//! 27.2.6), even while the standby is down, which retains dead rows on the whole cluster. No SQL
+//! function clears it, and copying the slot copies it (measured on 15). Only a hot standby feedback
+//! message without an `xmin` does (manual, section 55.4), so we send one on the standby's behalf.
+//! The slot keeps its WAL, and an interruption needs no cleanup.
 
 use std::time::Duration;
 
@@ -18,20 +18,21 @@ use crate::connect::{Error, Target, literal};
 use crate::credentials::Login;
 use crate::sql::Session;
 
-/// `application_name` of the connection. No member can have it as its name.
+/// `application_name` of the connection. It is not a valid member name.
 const APPLICATION_NAME: &str = "quorate release";
 /// Version 3.0 of the protocol.
 const PROTOCOL: u32 = 196_608;
-/// Longest message of the server that is read here: errors and the like.
+/// Maximum size of a server message. Only small ones, such as errors, are expected.
 const MESSAGE_BYTES_MAX: u32 = 1 << 20;
 const POLL: Duration = Duration::from_millis(5);
 
-/// Takes the unused physical slot for a moment, as `login`, and clears its `xmin`. `session` tells
-/// when that has been done. Works on primaries and standbys. Returns once the slot holds none and
-/// is free again.
+/// Briefly acquires an inactive physical slot as `login` and clears its `xmin`. Polls the slot
+/// through `session`, and returns once it has no `xmin` and is inactive again. Works on primaries
+/// and standbys.
 ///
 /// # Errors
-/// The slot is in use, as by its standby that has just come back; or the server refuses.
+/// The slot is active, for example because its standby has just reconnected, or the server rejects
+/// the request.
 pub async fn release_xmin(
     session: &mut Session,
     login: &Login,
@@ -41,7 +42,7 @@ pub async fn release_xmin(
     let target = session.target().clone();
     let work = async {
         let mut wire = Wire::open(&target, login).await?;
-        // From here on there is little to be sent, so nothing of the stream has to be read.
+        // Start at the end of WAL. Little will be sent, so the stream need not be read.
         let end = "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
                    ELSE pg_current_wal_flush_lsn() END AS lsn";
         let from = session.row(end).await?.lsn("lsn")?;
@@ -55,14 +56,14 @@ pub async fn release_xmin(
     match tokio::time::timeout(deadline, work).await {
         Ok(done) => done,
         Err(_) => {
-            // Dropped in the middle of a statement.
+            // The timeout may have interrupted a statement.
             session.close();
             Err(Error::Deadline(deadline))
         }
     }
 }
 
-/// Tries whether a standby would be let in with this login.
+/// Tests whether a standby could open a replication connection with this login.
 pub async fn try_login(target: &Target, login: &Login, deadline: Duration) -> Result<(), Error> {
     match tokio::time::timeout(deadline, Wire::open(target, login)).await {
         Ok(opened) => opened.map(drop),
@@ -70,7 +71,7 @@ pub async fn try_login(target: &Target, login: &Login, deadline: Duration) -> Re
     }
 }
 
-/// Waits until the slot does not fit the condition any more.
+/// Waits until the slot no longer matches `condition`.
 async fn await_slot(session: &mut Session, slot: &str, condition: &str) -> Result<(), Error> {
     let sql = format!(
         "SELECT EXISTS (SELECT FROM pg_get_replication_slots() \
@@ -83,7 +84,7 @@ async fn await_slot(session: &mut Session, slot: &str, condition: &str) -> Resul
     Ok(())
 }
 
-/// A replication connection through the socket.
+/// A replication connection over the Unix socket.
 struct Wire {
     stream: UnixStream,
 }
@@ -113,7 +114,7 @@ impl Wire {
         Ok(wire)
     }
 
-    /// Logs in with SCRAM, the only way in that our rules have (manual, section 55.3.1).
+    /// Authenticates with SCRAM, the only method that our rules allow (manual, section 55.3.1).
     async fn authenticate(&mut self, login: &Login) -> Result<(), Error> {
         let password = login.password().reveal().as_bytes();
         let mut scram = ScramSha256::new(password, ChannelBinding::unsupported());
@@ -122,7 +123,7 @@ impl Wire {
             match kind {
                 b'Z' => return Ok(()),
                 b'R' => {}
-                // Parameters, the key for cancelling, notices.
+                // ParameterStatus, BackendKeyData or NoticeResponse.
                 _ => continue,
             }
             let (code, data) = body.split_first_chunk::<4>().ok_or_else(strange)?;
@@ -149,15 +150,15 @@ impl Wire {
         }
     }
 
-    /// Takes the slot, and begins to stream.
+    /// Acquires the slot and starts streaming.
     async fn start(&mut self, slot: &str, from: Lsn) -> Result<(), Error> {
         let mut body = Vec::new();
-        // Up to PostgreSQL 14 a standby streams to nobody who has not asked for this.
+        // Up to PostgreSQL 14, a standby streams only after IDENTIFY_SYSTEM.
         push_text(&mut body, "IDENTIFY_SYSTEM");
         self.send(Some(b'Q'), &body).await?;
         while self.receive().await?.0 != b'Z' {}
         body.clear();
-        // Names of slots have small letters, digits and underscores only.
+        // Slot names contain only lowercase letters, digits and underscores.
         push_text(&mut body, &format!("START_REPLICATION SLOT {slot} PHYSICAL {from}"));
         self.send(Some(b'Q'), &body).await?;
         loop {
@@ -169,7 +170,7 @@ impl Wire {
         }
     }
 
-    /// Hot standby feedback of a standby that needs nothing. It tells no position.
+    /// Sends hot standby feedback without an `xmin`. The message reports no LSN.
     async fn feedback_without_xmin(&mut self) -> Result<(), Error> {
         let mut body = vec![b'h'];
         // The time of sending, then xmin and catalog_xmin, each with an epoch.
@@ -184,7 +185,7 @@ impl Wire {
         self.stream.write_all(&message).await.map_err(lost)
     }
 
-    /// The next message: its kind and its body. One that reports an error is an error.
+    /// Reads the next message and returns its type and body. An ErrorResponse becomes an error.
     async fn receive(&mut self) -> Result<(u8, Vec<u8>), Error> {
         let kind = self.stream.read_u8().await.map_err(lost)?;
         let length = self.stream.read_u32().await.map_err(lost)?;
@@ -204,7 +205,7 @@ fn length(bytes: usize) -> Result<[u8; 4], Error> {
     i32::try_from(bytes).map(i32::to_be_bytes).map_err(|_| strange())
 }
 
-/// What an ErrorResponse says (manual, section 55.8).
+/// Parses an ErrorResponse (manual, section 55.8).
 fn server_error(body: &[u8]) -> Error {
     let field = |wanted: u8| {
         let mut fields = body.split(|b| *b == 0).filter_map(|f| f.split_first());

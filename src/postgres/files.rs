@@ -1,6 +1,6 @@
-//! Durable file operations: what is reported as written survives a crash of the machine.
+//! Durable file operations: a write that is reported as successful survives a host crash.
 //!
-//! Owns atomic replacement, `fsync` of directories and ownership of the files that we make.
+//! Covers atomic replacement, `fsync` of directories, and ownership of the files that we create.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -13,20 +13,17 @@ use nix::unistd::AccessFlags;
 
 use crate::os_user::OsUser;
 
-/// A file operation that failed: what was tried, where, and why.
+/// A failed file operation.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {action} {}: {source}", path.display())]
 pub struct Error {
-    /// What was tried, such as "write".
+    /// The attempted operation, such as "write".
     pub action: &'static str,
-    /// The file or directory.
     pub path: PathBuf,
-    /// The system's answer.
     pub source: io::Error,
 }
 
 impl Error {
-    /// An error of `action` on `path`.
     pub fn new(action: &'static str, path: &Path, source: io::Error) -> Self {
         Self { action, path: path.to_owned(), source }
     }
@@ -40,22 +37,22 @@ pub(super) fn parent(path: &Path) -> &Path {
     }
 }
 
-/// Makes the names in `dir` durable.
+/// Syncs a directory, making its entries durable.
 pub fn sync_dir(dir: &Path) -> Result<(), Error> {
     File::open(dir).and_then(|d| d.sync_all()).map_err(|e| Error::new("sync", dir, e))
 }
 
-/// Makes the content of a file durable, whoever wrote it.
+/// Syncs a file, including data written by other processes.
 pub fn sync_file(path: &Path) -> Result<(), Error> {
     File::open(path).and_then(|f| f.sync_all()).map_err(|e| Error::new("sync", path, e))
 }
 
-/// Makes the names in the directory that holds `path` durable.
+/// Syncs the directory that contains `path`.
 pub fn sync_parent(path: &Path) -> Result<(), Error> {
     sync_dir(parent(path))
 }
 
-/// Gives an open file to `user`, where we run as root for another user.
+/// Changes the owner of an open file to `user`, if we run as root on behalf of another user.
 pub(super) fn give(file: &File, path: &Path, user: &OsUser) -> Result<(), Error> {
     if !user.switches() {
         return Ok(());
@@ -69,14 +66,15 @@ pub(super) fn give(file: &File, path: &Path, user: &OsUser) -> Result<(), Error>
     }
 }
 
-/// Whether an error says that the file system, or the user's share of it, is full.
+/// Checks whether an error means that the disk is full or the quota is exceeded.
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT))
 }
 
-/// Replaces `path` by a file with this content, mode and owner: temporary file, fsync, rename,
-/// fsync of the directory. A reader sees the old content or the new one, also after a crash. Where
-/// the disk is full, the reserve of the directory is spent, see [`crate::reserve`].
+/// Atomically replaces `path` with a file of this content, mode and owner: temporary file, fsync,
+/// rename, fsync of the directory. Readers see the old or the new content, even after a crash. If
+/// the disk is full, it releases the directory's reserved space and retries; see
+/// [`super::reserve`].
 pub fn write_atomic(path: &Path, content: &[u8], mode: u32, user: &OsUser) -> Result<(), Error> {
     match replace(path, content, mode, user) {
         Err(e) if is_full(&e.source) && crate::reserve::spend(parent(path)) => {
@@ -100,13 +98,13 @@ fn replace(path: &Path, content: &[u8], mode: u32, user: &OsUser) -> Result<(), 
         .map_err(|e| Error::new("create", &temp, e))?;
     give(&file, &temp, user)?;
     let written = file.write_all(content).and_then(|()| {
-        // The umask may have taken bits away.
+        // The umask may have cleared some bits.
         let permissions = std::os::unix::fs::PermissionsExt::from_mode(mode);
         file.set_permissions(permissions)?;
         file.sync_all()
     });
     if let Err(e) = written {
-        // It would hold room that is missing.
+        // The partial file would waste scarce disk space.
         let _ = fs::remove_file(&temp);
         return Err(Error::new("write", &temp, e));
     }
@@ -131,7 +129,7 @@ pub fn write_if_changed(
     Ok(true)
 }
 
-/// Runs `work` on what is at `path` with the rights of `user`, see [`OsUser::act`].
+/// Runs `work` as `user`; see [`OsUser::act`]. `path` is used in the error message.
 pub fn as_user<T: Send, E: From<Error> + Send>(
     user: &OsUser,
     path: &Path,
@@ -142,8 +140,8 @@ pub fn as_user<T: Send, E: From<Error> + Send>(
     })
 }
 
-/// Reads at most 16 MiB of a file; `None` where there is none. What is no regular file is an error,
-/// and not waited for: a less privileged user may have put a pipe there.
+/// Reads at most 16 MiB of a file, or returns `None` if it does not exist. Fails without blocking
+/// if it is not a regular file: a less privileged user may have put a FIFO there.
 pub fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, Error> {
     const BYTES_MAX: u64 = 16 << 20;
     let opened = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path);
@@ -171,7 +169,8 @@ pub fn remove_if_exists(path: &Path) -> Result<bool, Error> {
     }
 }
 
-/// Whether something has this name. An error of any other kind than "not found" is an error.
+/// Checks whether `path` exists, without following a symlink. Errors other than "not found" are
+/// returned.
 pub fn exists(path: &Path) -> Result<bool, Error> {
     match fs::symlink_metadata(path) {
         Ok(_) => Ok(true),
@@ -180,9 +179,8 @@ pub fn exists(path: &Path) -> Result<bool, Error> {
     }
 }
 
-/// Makes a directory that is named by the operator, with this mode and owner, where it is missing.
-/// One that is there belongs to whoever made it, and others may use it too: it is left as it is. Its
-/// parent must exist.
+/// Creates an operator-configured directory with this mode and owner if it is missing. An existing
+/// one is left unchanged, because it may be shared. The parent must exist.
 pub fn provide_dir(path: &Path, mode: u32, user: &OsUser) -> Result<(), Error> {
     match fs::metadata(path) {
         Ok(meta) if meta.is_dir() => Ok(()),
@@ -192,10 +190,10 @@ pub fn provide_dir(path: &Path, mode: u32, user: &OsUser) -> Result<(), Error> {
     }
 }
 
-/// Whether `user` may make files in `dir`.
+/// Checks that `user` can create files in `dir`.
 ///
 /// # Errors
-/// It may not, or that cannot be found out.
+/// Permission is denied, or the check fails.
 pub fn check_writable(dir: &Path, user: &OsUser) -> Result<(), Error> {
     let (flags, at) = (AccessFlags::W_OK | AccessFlags::X_OK, AtFlags::AT_EACCESS);
     as_user(user, dir, || {
@@ -204,9 +202,8 @@ pub fn check_writable(dir: &Path, user: &OsUser) -> Result<(), Error> {
     })
 }
 
-/// Makes a directory of ours with this mode and owner, where it is missing; sets both where it is
-/// there. Never for one that an operator may share with others: see [`provide_dir`]. Its parent must
-/// exist.
+/// Creates a directory if it is missing, and sets its mode and owner either way. For a directory
+/// that the operator may share, use [`provide_dir`]. The parent must exist.
 pub fn ensure_dir(path: &Path, mode: u32, user: &OsUser) -> Result<(), Error> {
     match fs::create_dir(path) {
         Ok(()) => sync_parent(path)?,
@@ -287,7 +284,7 @@ mod tests {
         fs::write(&file, "").unwrap();
         assert!(provide_dir(&file, 0o750, &user).is_err());
         if nix::unistd::geteuid().is_root() {
-            // Whoever is not root has to be let in.
+            // A non-root user needs access to the parent directory.
             let nobody = OsUser::resolve(Some("nobody")).unwrap();
             fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
             check_writable(&theirs, &nobody).unwrap();

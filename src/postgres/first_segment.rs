@@ -1,11 +1,13 @@
-//! The first segment of a timeline that a standby was turning to when it ended.
+//! Repairs the half-written first WAL segment of a timeline that a standby was switching to when it
+//! stopped.
 //!
-//! A timeline begins in the middle of a segment, and its file repeats its parent's up to there. A standby gets that
-//! file from its first byte on, and PostgreSQL prefers it to the parent's from the moment it exists. So while it is
-//! half-written it hides log that the standby has, and has confirmed: the server does not start, or starts with less.
+//! A timeline starts in the middle of a segment, and its file repeats the parent's WAL up to that
+//! point. A standby receives that file from its first byte, and PostgreSQL prefers it to the
+//! parent's as soon as it exists. While it is half-written, it hides WAL that the standby has and
+//! has acknowledged: the server fails to start, or starts with less WAL.
 //!
-//! Owns that no such file hides anything. Nothing is lost by it: a file is removed only if every byte of it is in an
-//! older one, and only zeros are written over.
+//! The repair loses nothing. A file is removed only if all of its bytes are also in an older one,
+//! and only zeros are overwritten.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -21,8 +23,8 @@ use crate::wal::{self, PAGE_BYTES, Segment};
 
 type Page = [u8; PAGE_BYTES as usize];
 
-/// Repairs the segments of timelines after `own`, the newest that the server is known to have replayed something of.
-/// It must not run.
+/// Repairs the first segments of timelines after `own`, the newest timeline from which the server
+/// is known to have replayed WAL. The server must be stopped.
 pub fn repair(wal_dir: &Path, own: Timeline, segment_bytes: u64) -> Result<(), Error> {
     let mut there = wal::segments(wal_dir, segment_bytes)?;
     let later: Vec<Segment> = there.iter().copied().filter(|s| s.timeline > own).collect();
@@ -32,7 +34,8 @@ pub fn repair(wal_dir: &Path, own: Timeline, segment_bytes: u64) -> Result<(), E
         if std::mem::replace(&mut seen, segment.timeline) == segment.timeline {
             continue;
         }
-        // A promotion makes the file before the history. One that cannot be read is for others to tell of.
+        // A promotion creates the segment before the history file. An unreadable history file is
+        // reported elsewhere.
         let history = history::read(wal_dir, segment.timeline).ok().flatten();
         let is_ancestor = |older: &Segment| {
             history.as_ref().is_none_or(|h| h.entries.iter().any(|e| e.timeline == older.timeline))
@@ -41,7 +44,8 @@ pub fn repair(wal_dir: &Path, own: Timeline, segment_bytes: u64) -> Result<(), E
         let older = older.find(|s| s.number == segment.number && is_ancestor(s));
         let (file, parent) = (open(segment)?, older.map(open).transpose()?);
         if file.is_within(parent.as_ref(), segment_bytes)? {
-            // Needs no room, and leaves the standby free to follow whoever comes instead of that timeline.
+            // Removal needs no disk space, and lets the standby follow another timeline instead of
+            // that one.
             files::remove_if_exists(&file.path)?;
             files::sync_dir(wal_dir)?;
             there.remove(&segment);
@@ -70,7 +74,7 @@ impl SegmentFile {
         }
     }
 
-    /// Behind the end of a file there are zeros.
+    /// Reads the page at a byte offset. Bytes past the end of the file read as zeros.
     fn page(&self, at: u64) -> Result<Page, Error> {
         let mut page = [0; _];
         match self.file.read_exact_at(&mut page, at) {
@@ -81,7 +85,7 @@ impl SegmentFile {
         }
     }
 
-    /// Whether all that was written to it stands in `parent` too.
+    /// Checks whether everything written to this file is also in `parent`.
     fn is_within(&self, parent: Option<&Self>, bytes: u64) -> Result<bool, Error> {
         for at in (0..bytes).step_by(PAGE_BYTES as usize) {
             let page = self.page(at)?;
@@ -97,14 +101,14 @@ impl SegmentFile {
         Ok(true)
     }
 
-    /// Fills holes in the first `shared` bytes, which a power cut leaves where pages reached the disk out of order.
-    /// The segment begins at the position `start`.
+    /// Fills holes in the first `shared` bytes from `parent`. A power failure leaves holes if pages
+    /// reached the disk out of order. `start` is the LSN at which the segment begins.
     fn fill(&self, parent: &Self, start: u64, shared: u64) -> Result<(), Error> {
         let failed = |e| Error::new("write", &self.path, e);
         let mut filled = false;
         for at in (0..shared).step_by(PAGE_BYTES as usize) {
             let (own, whole) = (self.page(at)?, parent.page(at)?);
-            // Files are used again: behind what the parent has, there is log of long ago.
+            // Segments are recycled, so stale WAL follows the parent's valid pages.
             if whole[8..16] != (start + at).to_ne_bytes() {
                 break;
             }
@@ -123,8 +127,8 @@ impl SegmentFile {
     }
 }
 
-/// Whether `part` is `whole` with holes. The first segment of a timeline is never an old file that is used again, so
-/// what was not written to it is zero.
+/// Checks whether `part` equals `whole` except for zero bytes. A timeline's first segment is never
+/// a recycled file, so unwritten bytes are zero.
 fn is_part(part: &[u8], whole: &[u8]) -> bool {
     part == whole || part.iter().zip(whole).all(|(a, b)| *a == 0 || a == b)
 }
@@ -134,10 +138,11 @@ mod tests {
     use super::*;
 
     const MIB: usize = 1 << 20;
-    /// Where timeline 2 begins in segment 3.
+    /// Offset in segment 3 at which timeline 2 starts.
     const SWITCH: usize = 0x8_0100;
 
-    /// Segment 3, with log of timeline 1 up to the switch, and of `timeline` from there to `end`.
+    /// Builds segment 3, with WAL of timeline 1 up to the switch, and of `timeline` from there to
+    /// `end`.
     fn log(timeline: u8, end: usize) -> Vec<u8> {
         let mut bytes = vec![1; SWITCH];
         bytes.resize(MIB, timeline);
@@ -148,7 +153,7 @@ mod tests {
         bytes
     }
 
-    /// What is left of the file of timeline 2.
+    /// Runs the repair and returns timeline 2's file, or `None` if it was removed.
     fn repaired(parent: Option<&[u8]>, file: &[u8], own: u32, history: bool) -> Option<Vec<u8>> {
         let dir = tempfile::tempdir().unwrap();
         let path = |timeline| dir.path().join(format!("0000000{timeline}0000000000000003"));
@@ -189,9 +194,9 @@ mod tests {
         let whole = log(2, SWITCH + 50);
         let mut torn = whole.clone();
         torn[0x3000..0x9000].fill(0);
-        // The parent went on behind the switch, and that is no log of this timeline.
+        // The parent continued past the switch, but that WAL is not part of this timeline.
         assert!(repaired(Some(&log(1, MIB)), &torn, 1, true) == Some(whole));
-        // Nor is what an old file has, which PostgreSQL uses again.
+        // Neither is the stale content of a recycled segment.
         let mut old = log(1, MIB);
         old[0x2000..].fill(9);
         assert!(repaired(Some(&old), &torn, 1, true) == Some(torn));

@@ -1,30 +1,31 @@
-//! Who may connect: `pg_hba.conf` and `pg_ident.conf` (PostgreSQL manual, sections 21.1, 21.2).
+//! Renders `pg_hba.conf` and `pg_ident.conf` (PostgreSQL manual, sections 21.1, 21.2).
 //!
-//! Owns the rules that we need ourselves, and the shape of the operator's. The first rule that
-//! matches decides, so ours come first. The file never changes with the role of a member: libpq
-//! gives up at the first host that refuses it here.
+//! Generates the rules that Quorate needs and validates the form of the operator's. The first
+//! matching rule wins, so ours come first. The file does not depend on the member's role, because
+//! libpq stops trying other hosts once one rejects it here.
 
 use quorate_domain::specification::access as hba;
 
 use crate::access::{AGENT, MAP};
 use crate::conf::HEADER;
 
-/// Why a rule is refused.
+/// An invalid rule, map line or peer address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what} {why}")]
 pub struct Error {
-    /// Which. A rule is not shown: its options can hold a password.
+    /// Identifies the invalid entry. A rule's text is not shown, because its options can contain a
+    /// password.
     pub what: String,
-    /// What is wrong, as a clause.
+    /// The problem, phrased as a clause.
     pub why: &'static str,
 }
 
-/// What the file is made from.
+/// Inputs for rendering `pg_hba.conf` and `pg_ident.conf`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rules {
-    /// The user of this machine that we run as: the only one who gets in as [`AGENT`].
+    /// The OS user that we run as, and the only one allowed to log in as [`AGENT`].
     pub agent: String,
-    /// The superuser with a password: it connects through the socket.
+    /// The superuser with a password. It connects through the Unix socket.
     pub superuser: String,
     /// The user of walreceivers and base backups.
     pub replication: String,
@@ -34,11 +35,11 @@ pub struct Rules {
     pub peers: Vec<String>,
     /// Whether members must use TLS among themselves.
     pub peers_tls: bool,
-    /// Whether standbys copy logical slots from the primary, for which they log in to a database.
+    /// Whether standbys synchronize logical slots from the primary, which needs a database login.
     pub slot_sync: bool,
-    /// The operator's rules, one each. Empty means: everybody, with a password.
+    /// The operator's rules, one per entry. If empty, all users may connect with a password.
     pub operator: Vec<String>,
-    /// Lines of the operator for `pg_ident.conf`.
+    /// The operator's lines for `pg_ident.conf`.
     pub ident: Vec<String>,
 }
 
@@ -50,18 +51,18 @@ fn check_peer(peer: &str) -> Result<(), Error> {
     Err(Error { what: format!("{peer:?}"), why: "is not an address of a member" })
 }
 
-/// The content of `pg_hba.conf`.
+/// Renders `pg_hba.conf`.
 pub fn render(rules: &Rules) -> Result<String, Error> {
     let kind = if rules.peers_tls { "hostssl" } else { "host" };
     let all = [String::from("all")];
     let peers = if rules.peers.is_empty() { &all[..] } else { &rules.peers };
     let mut text = HEADER.to_owned();
-    // Nothing that SQL can change may keep us out, so there is no password.
+    // Use peer authentication, so that no password change through SQL can lock us out.
     text.push_str(&format!("{}\n", agent_rule()));
     text.push_str(&format!("local all \"{}\" scram-sha-256\n", rules.superuser));
     // `all` does not match replication. See `super::feedback`.
     text.push_str(&format!("local replication \"{}\" scram-sha-256\n", rules.replication));
-    // By which it is tried whether other members get in.
+    // Used to test locally whether other members could log in.
     text.push_str(&format!("local postgres \"{}\" scram-sha-256\n", rules.rewind));
     for peer in peers {
         check_peer(peer)?;
@@ -95,19 +96,20 @@ fn agent_rule() -> String {
     format!("local all \"{AGENT}\" peer map={MAP}")
 }
 
-/// The line of `pg_ident.conf` for the user of this machine that we run as. PostgreSQL takes a name
-/// in quotes as it is, but for a slash at its beginning, which no user's has.
+/// Returns the `pg_ident.conf` line for our OS user. PostgreSQL takes a quoted name literally
+/// unless it starts with a slash, which no user name does.
 fn agent_map(user: &str) -> String {
     format!("\"{MAP}\" \"{}\" \"{AGENT}\"", user.replace('"', "\"\""))
 }
 
-/// Whether a line of `pg_ident.conf` is the one that [`render_ident`] writes for ourselves.
+/// Checks whether a `pg_ident.conf` line is the agent's mapping that [`render_ident`] generates.
 pub fn is_our_map(line: &str) -> bool {
     hba::fields(line).is_some_and(|f| f.len() == 3)
         && line.trim().ends_with(&format!(" \"{AGENT}\""))
 }
 
-/// Whether a line is one that [`render`] writes for these users of ours: no rule of the operator.
+/// Checks whether a rule is one that [`render`] generates for these users, rather than the
+/// operator's.
 pub fn is_ours(line: &str, superuser: &str, replication: &str, rewind: &str) -> bool {
     if line.trim() == agent_rule() {
         return true;
@@ -128,7 +130,7 @@ pub fn is_ours(line: &str, superuser: &str, replication: &str, rewind: &str) -> 
         || (["host", "hostssl"].contains(&kind) && peers.iter().any(|p| host.starts_with(p)))
 }
 
-/// The content of `pg_ident.conf`.
+/// Renders `pg_ident.conf`.
 pub fn render_ident(rules: &Rules) -> Result<String, Error> {
     let mut text = format!("{HEADER}{}\n", agent_map(&rules.agent));
     for (i, line) in rules.ident.iter().enumerate() {

@@ -1,16 +1,17 @@
-//! Timeline history files (PostgreSQL manual, section 26.3.5).
+//! Timeline history files (PostgreSQL manual, section 26.3.5): parsing, rendering and
+//! *placeholders*.
 //!
-//! Owns their format and the *placeholders*. The number of a timeline is the epoch that writes
-//! it. PostgreSQL takes the number after the newest one for which `pg_wal` has a history file,
-//! counting up from its own without a gap (`findNewestTimeLine`). So before a promotion to epoch E
-//! every missing number below E gets a file. Where the own history knows the number, its true
-//! content is written; else it never existed and gets one line that names no usable parent:
-//! timeline 1 that ended at 0/1. A running standby rejects such a timeline (it forked before what
-//! is replayed), tools that read history files find a well-formed line, and standbys that fetch
-//! all numbers up to E from their primary get them all.
+//! A timeline ID equals the epoch that writes it. On promotion, PostgreSQL picks the ID after the
+//! newest one with a history file in `pg_wal`, counting up from its own until the first gap
+//! (`findNewestTimeLine`). Before a promotion to epoch E, every missing ID below E therefore gets a
+//! file. If our history contains that timeline, the file gets its real content. Otherwise, the
+//! timeline never existed and gets a placeholder: one line with an unusable parent, timeline 1
+//! ending at 0/1. A running standby rejects such a timeline because it forked before the replay
+//! LSN. Tools that read history files find a well-formed line, and standbys can fetch all IDs up to
+//! E from their primary.
 //!
-//! A server that *starts* does not reject: it takes the newest number and fails. So
-//! [`remove_unwritten`] is called before every start.
+//! A *starting* server does not reject it: it picks the newest ID and fails. [`remove_unwritten`]
+//! is therefore called before every start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -23,71 +24,57 @@ use crate::files;
 use crate::os_user::OsUser;
 use crate::wal::Segment;
 
-/// How we know a placeholder again.
+/// The reason text that identifies a placeholder.
 const PLACEHOLDER_REASON: &str = "placeholder: this timeline was never written";
 
-/// Longest history that is read. A timeline costs about 40 bytes.
+/// Maximum number of entries in a history file. An entry takes about 40 bytes.
 const ENTRIES_MAX: usize = 100_000;
 
-/// Largest distance between two timelines that is filled with placeholders: a wrong epoch must
-/// not fill the disk.
+/// Maximum gap between two timelines to fill with placeholders, so that a wrong epoch cannot fill
+/// the disk.
 const PLACEHOLDERS_MAX: u32 = 10_000;
 
-/// What is wrong with a history file.
+/// Errors from reading or writing history files.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A line is not a parent and its end.
+    /// A line is not a valid parent timeline and switch point.
     #[error("the history of timeline {timeline} has an invalid line {line:?}: {why}")]
-    Line {
-        /// The timeline.
-        timeline: Timeline,
-        /// The line.
-        line: String,
-        /// What is wrong.
-        why: &'static str,
-    },
-    /// The number of the epoch is taken already.
+    Line { timeline: Timeline, line: String, why: &'static str },
+    /// The epoch's timeline ID is already in use.
     #[error("timeline {timeline} has a history file already; it cannot be written a second time")]
-    Taken {
-        /// The timeline.
-        timeline: Timeline,
-    },
-    /// The wanted number is not above the own one, or too far above it.
+    Taken { timeline: Timeline },
+    /// The requested timeline is not above the current one, or is too far above it.
     #[error("timeline {wanted} cannot follow timeline {own}")]
     Order {
         /// The server's timeline.
         own: Timeline,
-        /// The wanted one.
+        /// The requested timeline.
         wanted: Timeline,
     },
-    /// A file operation failed.
     #[error(transparent)]
     File(#[from] files::Error),
 }
 
-/// One timeline that was left for the next one.
+/// One line of a history file: an ancestor timeline and its switch point.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The timeline.
     pub timeline: Timeline,
-    /// Where it was left: the first byte that is not its own.
+    /// The switch point: the first LSN that does not belong to this timeline.
     pub end: Lsn,
-    /// Why, for people.
+    /// Human-readable reason for the switch.
     pub reason: String,
 }
 
 /// The ancestors of a timeline, oldest first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
-    /// The timeline.
     pub timeline: Timeline,
-    /// Its ancestors.
     pub entries: Vec<Entry>,
 }
 
 impl History {
-    /// Parses the content of `timeline`'s history file. Total: any text gives a value or an
-    /// error. Like PostgreSQL it skips empty lines and comments.
+    /// Parses the history file of `timeline`. Skips blank lines and comments, like PostgreSQL.
+    /// Never panics.
     pub fn parse(timeline: Timeline, text: &str) -> Result<Self, Error> {
         let mut entries: Vec<Entry> = Vec::new();
         for line in text.lines() {
@@ -119,28 +106,30 @@ impl History {
         Ok(Self { timeline, entries })
     }
 
-    /// The content of the file.
+    /// Renders the history file.
     pub fn render(&self) -> String {
         let line = |e: &Entry| format!("{}\t{}\t{}\n", e.timeline, e.end, e.reason);
         self.entries.iter().map(line).collect()
     }
 
-    /// Where the timeline begins: the end of its parent. 0/0 for one without a parent.
+    /// Returns the LSN at which the timeline starts, which is its parent's end, or 0/0 without a
+    /// parent.
     pub fn start(&self) -> Lsn {
         self.entries.last().map_or(Lsn(0), |e| e.end)
     }
 
-    /// The timeline that it was made from.
+    /// Returns the timeline that this one forked from.
     pub fn parent(&self) -> Option<Timeline> {
         self.entries.last().map(|e| e.timeline)
     }
 
-    /// Up to where this log is that of the timeline `other`, which begins at `begins`.
+    /// Returns the LSN up to which this history shares WAL with timeline `other`, which starts at
+    /// `begins`.
     pub fn common(&self, other: Timeline, begins: Lsn) -> Lsn {
         if other == self.timeline {
             return Lsn(u64::MAX);
         }
-        // The last one that both can have.
+        // The newest ancestor that both can share.
         let last = self.entries.iter().rposition(|e| e.timeline <= other).unwrap_or(0);
         let left = self.entries.get(last..).unwrap_or_default();
         let left_at = left.iter().map(|e| e.end).min().unwrap_or(Lsn(u64::MAX));
@@ -150,10 +139,10 @@ impl History {
         }
     }
 
-    /// The timeline of this history to which the byte at `lsn` belongs.
+    /// Returns the timeline in this history that contains the byte at `lsn`.
     pub fn timeline_of(&self, lsn: Lsn) -> Timeline {
-        // From the newest down, as PostgreSQL does: an ancestor that was followed but never
-        // reached ends before it begins, and then owns no byte.
+        // Search from the newest, as PostgreSQL does. An ancestor that was followed but never
+        // reached ends before it starts, and contains no WAL.
         let mut timeline = self.timeline;
         for entry in self.entries.iter().rev() {
             if lsn >= entry.end {
@@ -164,31 +153,34 @@ impl History {
         timeline
     }
 
-    /// The timeline whose file has all of the segment of this number: the newest that had begun there.
+    /// Returns the timeline whose file holds all of this segment: the newest one that starts before
+    /// the segment ends.
     pub fn timeline_of_segment(&self, number: u64, segment_bytes: u64) -> Timeline {
         let start = number.saturating_mul(segment_bytes);
         self.timeline_of(Lsn(start.saturating_add(segment_bytes - 1)))
     }
 
-    /// The epochs of this log, each with where it begins.
+    /// Returns the epochs of this history with their start LSNs.
     pub fn lineage(&self) -> Lineage {
         let timelines = self.entries.iter().map(|e| e.timeline).chain([self.timeline]);
         let starts = [Lsn(0)].into_iter().chain(self.entries.iter().map(|e| e.end));
         let mut entries: Vec<lineage::Entry> = Vec::new();
         for (timeline, start) in timelines.zip(starts) {
-            // An ancestor that was followed but never reached begins behind its own end, and owns nothing.
+            // An ancestor that was followed but never reached starts after its own end, and
+            // contains no WAL.
             while entries.pop_if(|ancestor| ancestor.start > start).is_some() {}
             entries.push(lineage::Entry { epoch: timeline.epoch(), start });
         }
         Lineage(entries)
     }
 
-    /// Whether this is a number that was never written.
+    /// Whether this is a placeholder for a timeline that was never written.
     pub fn is_placeholder(&self) -> bool {
         self.entries.iter().any(|e| e.reason == PLACEHOLDER_REASON)
     }
 
-    /// The history of an ancestor: the lines before its own. `None` if it is not one.
+    /// Returns an ancestor's history, which is the entries before its own, or `None` if `timeline`
+    /// is not an ancestor.
     fn of_ancestor(&self, timeline: Timeline) -> Option<History> {
         let at = self.entries.iter().position(|e| e.timeline == timeline)?;
         Some(History { timeline, entries: self.entries.get(..at)?.to_vec() })
@@ -228,7 +220,7 @@ pub fn read(wal_dir: &Path, timeline: Timeline) -> Result<Option<History>, Error
     }
 }
 
-/// The timelines that have a history file.
+/// Lists the timelines that have a history file.
 pub fn list(wal_dir: &Path) -> Result<BTreeSet<Timeline>, Error> {
     let entries = std::fs::read_dir(wal_dir).map_err(|e| files::Error::new("list", wal_dir, e))?;
     let mut found = BTreeSet::new();
@@ -239,14 +231,15 @@ pub fn list(wal_dir: &Path) -> Result<BTreeSet<Timeline>, Error> {
     Ok(found)
 }
 
-/// How much of the log of `timeline` up to `until` is known to be that of the server with this `pg_wal`. A deposed primary
-/// may have written far beyond where its successor began.
+/// Returns the LSN, at most `until`, up to which the WAL of `timeline` is known to be part of this
+/// `pg_wal`'s history. A deposed primary may have written far past the point where its successor
+/// started.
 pub fn own_part(wal_dir: &Path, timeline: Timeline, until: Lsn) -> Result<Lsn, Error> {
     let first = History { timeline: Timeline(1), entries: Vec::new() };
     Ok(newest(wal_dir)?.unwrap_or(first).common(timeline, Lsn(0)).min(until))
 }
 
-/// The newest history that is no placeholder.
+/// Returns the newest history that is not a placeholder.
 pub fn newest(wal_dir: &Path) -> Result<Option<History>, Error> {
     for timeline in list(wal_dir)?.into_iter().rev() {
         if let Some(history) = read(wal_dir, timeline)?.filter(|h| !h.is_placeholder()) {
@@ -256,9 +249,9 @@ pub fn newest(wal_dir: &Path) -> Result<Option<History>, Error> {
     Ok(None)
 }
 
-/// Makes sure that a standby of timeline `own` takes the number `wanted` when it is promoted:
-/// writes a history file, durably, for every number from 2 to `wanted - 1` that has none. Returns
-/// the numbers written. Refuses where `wanted` has a file already.
+/// Ensures that a standby on timeline `own` gets timeline `wanted` when promoted. Durably writes a
+/// history file for every ID from 2 to `wanted - 1` that has none, and returns those IDs. Fails if
+/// `wanted` already has a file.
 pub fn fill_below(
     wal_dir: &Path,
     own: Timeline,
@@ -273,11 +266,12 @@ pub fn fill_below(
         return Err(Error::Taken { timeline: wanted });
     }
     let first = wanted.0.saturating_sub(PLACEHOLDERS_MAX).max(2);
-    // Its own history is not to be invented. PostgreSQL does not look for it here.
+    // Never fabricate the server's own history. PostgreSQL does not look for it during this search.
     let missing = (first..wanted.0).map(Timeline).filter(|t| !present.contains(t) && *t != own);
     let mut contents: BTreeMap<_, _> = missing.map(|t| (t, History::placeholder(t))).collect();
-    // A number names one timeline for ever, so any true history that has it knows its content. Only later ones can, and
-    // as a rule there are none: all histories together grow with the square of their number.
+    // A timeline ID is never reused, so any real history that contains it gives its content. Only
+    // later histories can, and usually there are none. Reading all of them would take quadratic
+    // time.
     let oldest = contents.keys().next().copied().unwrap_or(Timeline(u32::MAX));
     for later in present.range(oldest..) {
         let Some(later) = read(wal_dir, *later)?.filter(|h| !h.is_placeholder()) else { continue };
@@ -287,18 +281,18 @@ pub fn fill_below(
             }
         }
     }
-    // In ascending order: a crash between two leaves no gap that a later call would not fill.
+    // Write in ascending order, so that a retry after a crash fills any remaining gap.
     for (timeline, history) in &contents {
         files::write_atomic(&path(wal_dir, *timeline), history.render().as_bytes(), 0o600, user)?;
     }
     Ok(contents.into_keys().collect())
 }
 
-/// What `pg_wal` has of timelines.
+/// The timelines found in `pg_wal`.
 struct Present {
-    /// History files.
+    /// Timelines with a history file.
     histories: BTreeSet<Timeline>,
-    /// Timelines of which a segment is there.
+    /// Timelines with at least one segment.
     written: BTreeSet<Timeline>,
 }
 
@@ -316,7 +310,7 @@ impl Present {
     }
 }
 
-/// The newest timeline that a server on `own` finds (`findNewestTimeLine`).
+/// Returns the newest timeline that a server on `own` would find (`findNewestTimeLine`).
 fn newest_after(own: Timeline, histories: &BTreeSet<Timeline>) -> Timeline {
     let mut newest = own;
     while let Some(next) = newest.0.checked_add(1).map(Timeline)
@@ -327,10 +321,10 @@ fn newest_after(own: Timeline, histories: &BTreeSet<Timeline>) -> Timeline {
     newest
 }
 
-/// Timelines to which a running standby may have turned, that `lineage` does not have: it follows
-/// nobody else from then on (`rescanLatestTimeLine`: "new timeline is not a child of database system
-/// timeline"), until it is started anew after [`remove_unwritten`]. Such a timeline is one whose
-/// history it fetched from a primary that was gone before it had sent anything of it.
+/// Returns timelines outside `lineage` that a running standby may have switched to. This happens if
+/// it fetched a history file from a primary that failed before sending any WAL of that timeline.
+/// The standby then follows no other primary (`rescanLatestTimeLine`: "new timeline is not a child
+/// of database system timeline") until it is restarted after [`remove_unwritten`].
 pub fn astray(
     wal_dir: &Path,
     lineage: &BTreeSet<Timeline>,
@@ -351,14 +345,15 @@ pub fn astray(
     Ok(found)
 }
 
-/// Takes away histories that a starting server would take for its own although it has no WAL of
-/// them, from the newest that it would find down to one of which a segment is there, or to `own`.
+/// Removes history files that a starting server would adopt although it has no WAL of those
+/// timelines. Works down from the newest that it would find, until it reaches a timeline with a
+/// segment, or `own`.
 ///
-/// A placeholder would stop the start. A true history would falsify the next one: the server would
-/// name as its parent a timeline of which it never had a byte, perhaps one that it has diverged
-/// from. Placeholders are removed, true histories renamed to `*.unused`; a server that follows
-/// fetches them again. `own` is [`crate::controldata::ControlData::newest_timeline`]. Returns the
-/// numbers.
+/// A placeholder would make startup fail. A real history would falsify the next one: the server
+/// would name as its parent a timeline that it has no WAL of and may have diverged from.
+/// Placeholders are deleted, and real histories are renamed to `*.unused`; a streaming standby
+/// fetches them again. `own` is [`super::controldata::ControlData::newest_timeline`]. Returns the
+/// removed timelines.
 pub fn remove_unwritten(
     wal_dir: &Path,
     own: Timeline,
@@ -369,7 +364,7 @@ pub fn remove_unwritten(
     let mut removed = Vec::new();
     while newest > own && !written.contains(&newest) {
         let from = path(wal_dir, newest);
-        // One that cannot be parsed would stop the start as well.
+        // An unparsable file would also make startup fail.
         if read(wal_dir, newest).is_ok_and(|h| h.is_some_and(|h| h.is_placeholder())) {
             files::remove_if_exists(&from)?;
         } else {
@@ -424,10 +419,10 @@ mod tests {
         let history =
             History::parse(Timeline(9), "2\t0/100\ta\n5\t0/300\tb\n7\t0/280\tc\n").unwrap();
         let common = |other, begins| history.common(Timeline(other), Lsn(begins)).0;
-        // Timeline 7 was left before it had a record of its own.
+        // Timeline 7 was abandoned before it had a record of its own.
         assert_eq!((common(2, 0), common(5, 0x100), common(7, 0x300)), (0x100, 0x280, 0x280));
         assert_eq!(common(9, 0x280), u64::MAX);
-        // Those that are lost, by the operator's word.
+        // Timelines that the operator declared lost.
         assert_eq!((common(3, 0x90), common(3, 0x500), common(6, 0x290)), (0x90, 0x100, 0x280));
         assert_eq!((common(8, 0x270), common(1, 0x50)), (0x270, 0x50));
     }
@@ -477,7 +472,7 @@ mod tests {
         write(dir, u32::MAX, "garbage");
         let own = Timeline(u32::MAX - 1);
         assert_eq!(numbers(remove_unwritten(dir, own, MIB).unwrap()), [u32::MAX]);
-        // What the history of 5 knew of 2 is no placeholder.
+        // Timeline 2's history, derived from that of 5, is not a placeholder.
         assert_eq!(numbers(list(dir).unwrap().into_iter().collect()), [2]);
     }
 
@@ -495,10 +490,10 @@ mod tests {
         write(dir, 3, "1\t0/2000000\ta\n2\t0/3000000\tb\n");
         assert_eq!(astray(&[1, 2, 4]), [3]);
         assert!(astray(&[1, 2, 3, 4]).is_empty(), "it is agreed");
-        // Behind a gap nobody looks.
+        // The search stops at a gap.
         write(dir, 6, "1\t0/2000000\ta\n2\t0/3000000\tb\n");
         assert_eq!(astray(&[1, 2, 7]), [3]);
-        // Once it is started anew it is gone.
+        // A restart removes it.
         assert_eq!(numbers(remove_unwritten(dir, Timeline(2), MIB).unwrap()), [3]);
         assert!(astray(&[1, 2, 7]).is_empty());
         fill_below(dir, Timeline(2), Timeline(5), &user).unwrap();

@@ -1,9 +1,9 @@
-//! A new data directory (PostgreSQL manual, "initdb").
+//! Creates a new data directory (PostgreSQL manual, "initdb").
 //!
-//! Owns that it appears whole or not at all, that it never appears beside data that survives, and
-//! that our users are in it before any server was started on it, so that the first start can be
-//! that of a sealed standby. No password reaches a log or an argument: `initdb` reads it from a
-//! file, and the users are made in single-user mode with SCRAM verifiers.
+//! The directory appears atomically, and never next to existing data. Our roles are created before
+//! any server starts on it, so the first start can be as a sealed standby. No password reaches a
+//! log or an argument: `initdb` reads it from a file, and the roles are created in single-user mode
+//! with SCRAM verifiers.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -21,47 +21,40 @@ use crate::{files, logins};
 const INITDB_DEADLINE: Duration = Duration::from_secs(300);
 const SINGLE_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Why no data directory was made.
+/// Errors from creating a data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// There is something at its place.
+    /// The path is already in use.
     #[error("{} holds something already ({what}); nothing is made over it", pgdata.display())]
     Occupied {
-        /// The data directory.
         pgdata: PathBuf,
-        /// What is there.
+        /// Description of the existing content.
         what: String,
     },
-    /// There is a data directory that was kept aside.
+    /// A set-aside data directory exists.
     #[error(
         "{} was kept aside, so this member had data; \
          move or remove it before a new cluster is made here", aside.display()
     )]
-    Surviving {
-        /// The directory that was kept aside.
-        aside: PathBuf,
-    },
-    /// Single-user mode refused a statement.
+    Surviving { aside: PathBuf },
+    /// A statement failed in single-user mode.
     #[error("the users could not be made: {message}")]
     Users {
-        /// What PostgreSQL said.
+        /// PostgreSQL's error message.
         message: String,
     },
-    /// A program failed.
     #[error(transparent)]
     Run(#[from] os_user::Error),
-    /// The new directory is not readable.
+    /// The new directory's `pg_control` cannot be read.
     #[error(transparent)]
     Control(#[from] controldata::Error),
-    /// Something with the places.
     #[error(transparent)]
     Layout(#[from] layout::Error),
-    /// A file operation failed.
     #[error(transparent)]
     File(#[from] files::Error),
 }
 
-/// Choices that cannot be changed later.
+/// `initdb` options that cannot be changed later.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {
     /// Encoding of the databases, such as `UTF8`.
@@ -79,9 +72,10 @@ impl Default for Options {
     }
 }
 
-/// Makes a data directory at `layout.pgdata`, with page checksums, the superuser and our users. The server
-/// has not been started; its timeline is 1. Call [`crate::start::install`] before it is, with the
-/// same `settings`: those that a standby must not have lower are put into the new directory.
+/// Creates a data directory at `layout.pgdata` on timeline 1, with page checksums, the superuser
+/// and our roles. Does not start the server. Before starting it, call [`super::start::install`]
+/// with the same `settings`: those that a standby must not set lower are recorded in the new
+/// directory.
 pub async fn create(
     binaries: &Binaries,
     user: &OsUser,
@@ -133,8 +127,9 @@ pub async fn create(
     Ok(control)
 }
 
-/// Arguments for the settings that go into the control file and bind every later start as a
-/// standby. PostgreSQL's defaults there would forbid lower ones for ever.
+/// Returns arguments for the settings that are recorded in `pg_control` and set a minimum for every
+/// later start as a standby. With PostgreSQL's defaults recorded there, lower values could never be
+/// used.
 fn floor_arguments(settings: &Settings) -> Vec<String> {
     let mut arguments = Vec::new();
     for (name, _) in controldata::FLOOR {
@@ -172,7 +167,7 @@ async fn refuse_beside_data(
     if let Some(why) = layout.incomplete()? {
         return occupied(format!("a change that did not finish: {why}"));
     }
-    // A crash between the two renames of a replacement leaves the only copy aside.
+    // A crash between the two renames of a replacement leaves the only copy set aside.
     match layout.list_aside()?.pop() {
         Some(aside) => Err(Error::Surviving { aside: aside.path }),
         None => Ok(()),

@@ -20,18 +20,18 @@ SELECT split_part(current_setting('server_version'), ' ', 1) AS version,
  (SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR') AS libdir,
  encode(pg_read_binary_file('/proc/self/maps', 0, 1048576, true), 'escape') AS maps";
 
-/// The programs that a server runs.
+/// The binaries that a running server uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Running {
-    /// Its version, such as "15.8".
+    /// Server version, such as "15.8".
     pub version: String,
     /// The directory that `$libdir` stands for.
     pub libdir: PathBuf,
-    /// Its executable and libraries that are no longer on disk as it loaded them.
+    /// The executable and libraries that were replaced or removed on disk after they were loaded.
     pub unlinked: BTreeSet<PathBuf>,
 }
 
-/// Asks the server which programs it runs.
+/// Queries the server for the binaries that it has loaded.
 pub async fn running(session: &mut Session) -> Result<Running, Error> {
     let row = session.row(RUNNING).await?;
     Ok(Running {

@@ -1,10 +1,11 @@
-//! Where the files of one PostgreSQL instance are, and the directories that are kept aside.
+//! Paths of one PostgreSQL instance: the data directory, its siblings, and the socket, run and log
+//! directories.
 //!
-//! Owns the paths, their modes and owners, and the marker of an unfinished change. A data directory is
-//! replaced by renames beside it, see [`crate::aside`], so it has to be on one file system with its
-//! neighbours. Therefore a link is followed once, and in a mount point new data gets a directory of
-//! its own, `pgdata`. Data that lies in the mount point itself, as another installation has left it,
-//! stays there until it is replaced.
+//! Also sets their modes and owners, and manages the marker of an incomplete change. A data
+//! directory is replaced by renaming siblings (see [`super::aside`]), so they must be on the same
+//! file system. A symlink is therefore resolved once, and at a mount point new data goes into the
+//! subdirectory `pgdata`. Data that another installation left directly in the mount point stays
+//! there until it is replaced.
 
 use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -15,67 +16,54 @@ use tracing::debug;
 use crate::os_user::OsUser;
 use crate::{files, mark, volume};
 
-/// The data directory in a mount point, and how the names of its neighbours there begin.
+/// Name of the data directory inside a mount point, and the name prefix of its siblings.
 const WITHIN: &str = "pgdata";
-/// How the name of the file ends that remembers the disk of the WAL.
+/// Suffix of the file that records the original WAL disk.
 const WAL_DISK: &str = ".wal-disk";
 
-/// Longest path of a directory for sockets: Linux allows 107 bytes for the whole address, and
+/// Maximum length of the socket directory's path: Linux allows 107 bytes for the whole address, and
 /// PostgreSQL appends `/.s.PGSQL.<port>`.
 const SOCKET_DIR_BYTES_MAX: usize = 90;
 
-/// What is wrong with the places.
+/// Errors from validating or preparing the paths.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A file operation failed.
     #[error(transparent)]
     File(#[from] files::Error),
-    /// PostgreSQL would not get its socket or its log there.
+    /// PostgreSQL could not create its socket or log files in the directory.
     #[error(
         "user {user}, which PostgreSQL runs as, cannot make files in {}: {source}; \
          let it (owner, group or access list), or name another directory", path.display()
     )]
-    Unwritable {
-        /// The directory.
-        path: PathBuf,
-        /// The user.
-        user: String,
-        /// The system's answer.
-        source: std::io::Error,
-    },
+    Unwritable { path: PathBuf, user: String, source: std::io::Error },
     /// Paths must be absolute and have a last component.
     #[error("{} is not a usable path: it must be absolute and name a directory", path.display())]
-    Path {
-        /// The path.
-        path: PathBuf,
-    },
+    Path { path: PathBuf },
     /// The socket's address would not fit.
     #[error(
         "the socket directory {} is too long: at most {SOCKET_DIR_BYTES_MAX} bytes", path.display()
     )]
-    SocketDirTooLong {
-        /// The directory.
-        path: PathBuf,
-    },
+    SocketDirTooLong { path: PathBuf },
 }
 
-/// The places of one instance.
+/// The directories of one PostgreSQL instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Layout {
-    /// The data directory (PGDATA). It is made by us, mode 0700.
+    /// The data directory (PGDATA), which we create with mode 0700.
     pub pgdata: PathBuf,
-    /// Directory of the Unix socket. It is in the run directory, so that only we get there.
+    /// Directory of the Unix socket. It is in the run directory, so that only we can access it.
     pub socket_dir: PathBuf,
     /// Directory for password files and the like, mode 0700.
     pub run_dir: PathBuf,
     /// Directory of PostgreSQL's logs.
     pub log_dir: PathBuf,
-    /// The mount point that the data directory is in, where the operator has named that.
+    /// The mount point that contains the data directory, if the configured path is that mount
+    /// point.
     pub(super) mount: Option<PathBuf>,
 }
 
 impl Layout {
-    /// Checks the paths; touches nothing.
+    /// Validates the paths without touching the file system.
     pub fn new(
         pgdata: PathBuf,
         socket_dir: PathBuf,
@@ -94,13 +82,13 @@ impl Layout {
         Ok(Self { pgdata, socket_dir, run_dir, log_dir, mount: None })
     }
 
-    /// The same with the data directory as the operator has named it.
+    /// Returns a copy with the data directory path as the operator configured it.
     pub fn named(&self, pgdata: &Path) -> Self {
         Self { pgdata: pgdata.to_owned(), mount: None, ..self.clone() }
     }
 
-    /// The same with the data directory where it really is: what the link that is named leads to,
-    /// also where nothing is there.
+    /// Returns a copy in which a symlinked data directory is resolved to its target, even if the
+    /// target does not exist.
     pub fn followed(&self) -> Result<Self, Error> {
         let pgdata = volume::follow(&self.pgdata)?;
         let moved =
@@ -108,7 +96,8 @@ impl Layout {
         Ok(Self { mount: self.mount.clone(), ..moved })
     }
 
-    /// The same for new data, where that cannot take the place of the directory itself.
+    /// Returns the layout for new data. A mount point cannot be replaced, so new data goes into a
+    /// subdirectory of it.
     pub fn for_new(&self) -> Result<Self, Error> {
         if self.mount.is_some() || !volume::is_mount_point(&self.pgdata)? {
             return Ok(self.clone());
@@ -117,8 +106,8 @@ impl Layout {
         Ok(Self { pgdata, mount, ..self.clone() })
     }
 
-    /// The same for the data that is there: it is in a directory of its own in a mount point, unless
-    /// somebody else has put it into the mount point itself.
+    /// Returns the layout for the existing data. At a mount point, that is the subdirectory, unless
+    /// another installation put its data directly in the mount point.
     pub fn settled(&self) -> Result<Self, Error> {
         let new = self.for_new()?;
         if new == *self || files::exists(&self.pgdata.join("PG_VERSION"))? {
@@ -130,13 +119,13 @@ impl Layout {
             entries.filter_map(|e| Some(e.ok()?.file_name().to_string_lossy().into_owned()));
         let names: Vec<String> = names.collect();
         let begun = names.iter().any(|name| name.starts_with(WITHIN));
-        // Beside files of others nothing is begun.
+        // Do not create the subdirectory next to unrelated files.
         let free = names.iter().all(|name| name == "lost+found" || name.starts_with('.'));
         Ok(if begun || free { new } else { self.clone() })
     }
 
-    /// Makes the directories beside the data directory, with their owner and mode. The parents
-    /// must exist.
+    /// Creates the run, socket and log directories with their owner and mode. The parents must
+    /// exist.
     pub fn prepare(&self, user: &OsUser) -> Result<(), Error> {
         files::ensure_dir(&self.run_dir, 0o700, user)?;
         // Others may use these too, such as /run/postgresql and /tmp.
@@ -151,21 +140,21 @@ impl Layout {
         Ok(())
     }
 
-    /// `<pgdata><suffix>`: a neighbour of the data directory.
+    /// Returns `<pgdata><suffix>`, a sibling of the data directory.
     pub(super) fn beside(&self, suffix: &str) -> PathBuf {
         let mut name = self.pgdata.as_os_str().to_owned();
         name.push(suffix);
         PathBuf::from(name)
     }
 
-    /// Where a new data directory is made before it replaces the old one. Whatever has this name
-    /// is unfinished.
+    /// Returns the staging path in which a new data directory is built before it replaces the old
+    /// one. Anything at this path is unfinished.
     pub fn new_dir(&self) -> PathBuf {
         self.beside(".new")
     }
 
-    /// Makes the new data directory, empty, after it removed an unfinished one. So the user that
-    /// PostgreSQL runs as needs no right to write beside its data.
+    /// Creates an empty staging directory, removing any unfinished one first. This way, the
+    /// PostgreSQL OS user needs no write access to the parent directory.
     pub fn make_new_dir(&self, user: &OsUser) -> Result<PathBuf, Error> {
         self.remove_new_dir(user)?;
         let new = self.new_dir();
@@ -173,7 +162,7 @@ impl Layout {
         Ok(new)
     }
 
-    /// Removes an unfinished new data directory, with what of it lies elsewhere.
+    /// Removes an unfinished new data directory and its external directories.
     pub fn remove_new_dir(&self, user: &OsUser) -> Result<(), Error> {
         let new = self.new_dir();
         self.clear_made(&self.used_by_others(&self.list_aside_names()?, &new)?, user)?;
@@ -185,9 +174,9 @@ impl Layout {
         self.pgdata.join("pg_wal")
     }
 
-    /// The marker of an unfinished change of the data directory. It stands beside the directory,
-    /// because `pg_rewind` removes files in it that the source does not have. A second one is on the
-    /// directory itself, see [`mark`].
+    /// Returns the path of the marker for an incomplete change to the data directory. It is a
+    /// sibling, because `pg_rewind` removes files inside the directory that the source lacks. A
+    /// second marker is set on the directory itself; see [`mark`].
     pub fn incomplete_marker(&self) -> PathBuf {
         self.beside(".incomplete")
     }
@@ -197,7 +186,8 @@ impl Layout {
         files::write_atomic(&self.incomplete_marker(), why.as_bytes(), 0o600, user)?;
         match mark::set(&self.pgdata, why) {
             Ok(()) => Ok(files::sync_dir(&self.pgdata)?),
-            // Without attributes, or without data yet, the file is enough on this machine.
+            // Without extended attributes, or without a data directory yet, the marker file is
+            // enough on this host.
             Err(error) => {
                 debug!(%error, "the data directory itself is not marked");
                 Ok(())
@@ -205,7 +195,7 @@ impl Layout {
         }
     }
 
-    /// Why the data directory is unusable, if it is.
+    /// Returns the reason if the data directory is marked as unusable.
     pub fn incomplete(&self) -> Result<Option<String>, Error> {
         if let Some(content) = files::read_if_exists(&self.incomplete_marker())? {
             return Ok(Some(String::from_utf8_lossy(&content).into_owned()));
@@ -214,7 +204,7 @@ impl Layout {
         Ok(within.map_err(|e| files::Error::new("read the mark of", &self.pgdata, e))?)
     }
 
-    /// Removes the marker, durably. The data directory must be synced before.
+    /// Durably removes the marker. The data directory must be synced first.
     pub fn clear_incomplete(&self) -> Result<(), Error> {
         mark::clear(&self.pgdata)
             .map_err(|e| files::Error::new("take the mark from", &self.pgdata, e))?;
@@ -222,8 +212,8 @@ impl Layout {
         Ok(())
     }
 
-    /// The data directory that was here last: at its place, in the mount point itself, or aside where a
-    /// replacement was interrupted.
+    /// Finds the most recent data directory: at its usual path, directly in the mount point, or set
+    /// aside by an interrupted replacement.
     pub fn last_data(&self) -> Result<Option<PathBuf>, Error> {
         let aside = self.list_aside_names()?.into_iter().rev().map(|a| a.path);
         let places = std::iter::once(self.pgdata.clone()).chain(self.mount.clone()).chain(aside);
@@ -235,29 +225,31 @@ impl Layout {
         Ok(None)
     }
 
-    /// Where the machine's own files are kept while the data directory is being changed.
+    /// Returns the directory that holds host-specific files while the data directory is being
+    /// changed.
     pub(super) fn own_files(&self) -> PathBuf {
         self.beside(".own")
     }
 
-    /// The disk that its WAL had to leave for want of room, if it did.
+    /// Returns the original WAL directory, if the WAL was moved off that disk for lack of space.
     pub fn wal_disk(&self) -> Result<Option<PathBuf>, files::Error> {
         let text = files::read_if_exists(&self.beside(WAL_DISK))?;
         Ok(text.map(|text| PathBuf::from(std::ffi::OsString::from_vec(text))))
     }
 
-    /// Remembers it, durably.
+    /// Durably records the original WAL directory.
     pub fn remember_wal_disk(&self, dir: &Path, user: &OsUser) -> Result<(), files::Error> {
         files::write_atomic(&self.beside(WAL_DISK), dir.as_os_str().as_bytes(), 0o600, user)
     }
 
-    /// Forgets it: the WAL is back.
+    /// Removes the record of the original WAL directory, once the WAL has moved back.
     pub fn forget_wal_disk(&self) -> Result<(), files::Error> {
         files::remove_if_exists(&self.beside(WAL_DISK)).map(drop)
     }
 
-    /// What lies in the mount point itself, where that holds a data directory that is replaced by the
-    /// one in it: the file first by which it is known, so that it is not taken for a whole one later.
+    /// Lists the entries of an old data directory that is directly in the mount point and is being
+    /// replaced by the subdirectory. `PG_VERSION` comes first, so that a partly moved directory is
+    /// not mistaken for a complete one.
     pub(super) fn left_in_mount(&self) -> Result<Vec<PathBuf>, Error> {
         let Some(mount) = &self.mount else { return Ok(Vec::new()) };
         let (version, global) = (mount.join("PG_VERSION"), mount.join("global"));
@@ -305,7 +297,7 @@ mod tests {
         layout.clear_incomplete().unwrap();
         assert_eq!(layout.incomplete().unwrap(), None);
 
-        // Where the volume of the data goes, the mark goes too; what was beside it does not.
+        // The extended attribute moves with the data volume; the marker file does not.
         std::fs::create_dir(&layout.pgdata).unwrap();
         layout.mark_incomplete("rewind", &user).unwrap();
         if mark::get(&layout.pgdata).unwrap().is_none() {

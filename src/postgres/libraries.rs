@@ -1,7 +1,7 @@
-//! Libraries that PostgreSQL loads by settings, and where it looks for them.
+//! Locates the shared libraries named in PostgreSQL's preload settings.
 //!
-//! Owns the search as PostgreSQL does it (manual, sections 20.11.4 and 38.10.1): a library that is
-//! not there is found out before a session or a start fails for it.
+//! Mirrors PostgreSQL's search (manual, sections 20.11.4 and 38.10.1), so that a missing library is
+//! detected before it makes a session or a startup fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -10,21 +10,21 @@ use quorate_domain::libraries::{names, preloads};
 
 use crate::binaries::Binaries;
 
-/// What the server's own directory of libraries has in every version.
+/// A library that is in `$libdir` in every version.
 const ALWAYS_THERE: &str = "libpqwalreceiver.so";
-/// How a library's file ends. PostgreSQL for Linux knows no other.
+/// File name suffix of a library. PostgreSQL on Linux uses no other.
 const SUFFIX: &str = ".so";
-/// Most bytes of all names that are listed: each report has them.
+/// Maximum total size of the listed names, because every report includes them.
 const LISTED_BYTES_MAX: usize = 8 * 1024;
 
-/// A library that is not there.
+/// A library that is named in a setting but not installed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Missing {
     /// The setting that names it.
     pub setting: String,
-    /// The library, as it is named there.
+    /// The library name as written in the setting.
     pub library: String,
-    /// Where it was looked for.
+    /// The directories that were searched.
     pub looked_in: Vec<PathBuf>,
 }
 
@@ -42,7 +42,7 @@ impl std::fmt::Display for Missing {
     }
 }
 
-/// The directory of the server's own libraries, `$libdir`; `None` where it is not known.
+/// Returns the server's library directory, `$libdir`, or `None` if it cannot be found.
 pub fn directory(binaries: &Binaries) -> Option<PathBuf> {
     let dir = binaries.dir();
     let prefix = dir.parent()?;
@@ -57,8 +57,8 @@ pub fn are_named(parameters: &BTreeMap<String, String>) -> bool {
     preloads(parameters).next().is_some()
 }
 
-/// The first library of the settings that is not there. `path` is `dynamic_library_path`, `libdir`
-/// what `$libdir` stands for in it. Waits for the disk.
+/// Returns the first library in the settings that is not installed. `path` is
+/// `dynamic_library_path`, and `libdir` is the value of `$libdir`. Blocks on disk I/O.
 pub fn missing(
     parameters: &BTreeMap<String, String>,
     path: &str,
@@ -78,7 +78,7 @@ pub fn missing(
     None
 }
 
-/// The file that `LOAD` would take for `library`. Waits for the disk.
+/// Returns the file that `LOAD` would use for `library`. Blocks on disk I/O.
 pub fn find(library: &str, path: &str, libdir: &Path, pgdata: &Path) -> Option<PathBuf> {
     places(library, false, path, libdir, pgdata).iter().find_map(|place| file_at(place))
 }
@@ -89,11 +89,11 @@ fn file_at(place: &Path) -> Option<PathBuf> {
     [place.to_owned(), PathBuf::from(with_suffix)].into_iter().find(|file| file.is_file())
 }
 
-/// Where PostgreSQL looks for a library, without the suffix.
+/// Returns the paths at which PostgreSQL looks for a library, without the suffix.
 fn places(library: &str, plugins: bool, path: &str, libdir: &Path, pgdata: &Path) -> Vec<PathBuf> {
     let expand = |text: &str| match text.strip_prefix("$libdir") {
         Some(rest) => libdir.join(rest.trim_start_matches('/')),
-        // Its working directory is the data directory.
+        // The server's working directory is the data directory.
         None => pgdata.join(text),
     };
     if library.contains('/') {
@@ -106,9 +106,9 @@ fn places(library: &str, plugins: bool, path: &str, libdir: &Path, pgdata: &Path
     dirs.map(|dir| expand(dir).join(library)).collect()
 }
 
-/// What can be named in these settings without a directory: the libraries in the directories of
-/// `path`, which is `dynamic_library_path`. `None` where that is not known, or too much. Waits for
-/// the disk.
+/// Lists the libraries that can be named without a directory: those in `path`, which is
+/// `dynamic_library_path`. Returns `None` if a directory is unreadable or the list is too large.
+/// Blocks on disk I/O.
 pub fn listed(path: &str, libdir: &Path) -> Option<BTreeSet<String>> {
     let mut found = BTreeSet::new();
     for dir in path.split(':').map(str::trim).filter(|dir| !dir.is_empty()) {
@@ -124,7 +124,7 @@ pub fn listed(path: &str, libdir: &Path) -> Option<BTreeSet<String>> {
         for entry in entries {
             let name = entry.ok()?.file_name();
             let Some(name) = name.to_str().and_then(|n| n.strip_suffix(SUFFIX)) else { continue };
-            // Conversions between encodings are half of what is there, and never preloaded.
+            // Encoding conversions make up half of the libraries and are never preloaded.
             if !name.contains("_and_") {
                 found.insert(name.to_owned());
             }

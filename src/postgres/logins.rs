@@ -1,16 +1,17 @@
-//! The roles that sessions of ours log in as, here and from other members: what each has to be.
+//! SQL that creates, checks and repairs Quorate's internal roles, used for local sessions and by
+//! other members.
 //!
-//! Owns the statements that make them, that find out what somebody has taken from one, and that
-//! give it back. These roles are ours: nothing else needs them, and no failover succeeds without
-//! them. In a role's name there is nothing that would need more than quotes.
+//! Nothing else uses these roles, and no failover can succeed without them. Their names contain no
+//! characters that need escaping inside quotes.
 
 use crate::access::{AGENT, DATABASE};
 use crate::connect::{Error, Row, literal};
 use crate::credentials::{Credentials, Login};
 use crate::sql::Session;
 
-/// What the rewind user executes: what `pg_rewind` needs (PostgreSQL manual, "pg_rewind", Notes),
-/// and what [`crate::remote`] asks. Everybody may execute most of it, until that is revoked.
+/// Functions that the rewind user must be able to execute: those that `pg_rewind` needs (PostgreSQL
+/// manual, "pg_rewind", Notes) and those that [`super::remote`] calls. Most are granted to PUBLIC
+/// by default, but that can be revoked.
 const FUNCTIONS: [&str; 18] = [
     "pg_ls_dir(text, boolean, boolean)",
     "pg_stat_file(text, boolean)",
@@ -32,13 +33,13 @@ const FUNCTIONS: [&str; 18] = [
     "set_config(text, text, boolean)",
 ];
 
-/// How many of these are for nobody but superusers unless they are granted.
+/// Number of leading entries in `FUNCTIONS` that are superuser-only by default.
 const GUARDED: usize = 4;
 
-/// One of our roles.
+/// The definition of an internal role.
 struct Role<'a> {
     name: &'a str,
-    /// What it may do more than others, as an attribute.
+    /// Role attribute, such as `REPLICATION`.
     right: &'static str,
     /// `None` for one that has no password.
     login: Option<&'a Login>,
@@ -56,7 +57,7 @@ fn roles(credentials: &Credentials) -> Vec<Role<'_>> {
 }
 
 impl Role<'_> {
-    /// Makes it where it is missing.
+    /// Returns SQL that creates the role if it is missing.
     fn make(&self) -> String {
         let name = self.name;
         format!(
@@ -65,7 +66,7 @@ impl Role<'_> {
         )
     }
 
-    /// Makes it what it has to be.
+    /// Returns SQL that resets the role's attributes and password.
     fn mend(&self) -> String {
         let Self { name, right, login } = self;
         let password = match login {
@@ -79,8 +80,9 @@ impl Role<'_> {
     }
 }
 
-/// Takes a role out of the way that has the name of ours and is no superuser. It is never made one:
-/// whoever made it, knows its password, or is a member of it, would be one as well.
+/// Returns SQL that drops or renames a non-superuser role with the agent role's name. That role is
+/// never made a superuser, because its creator, its members and anyone with its password would
+/// become one too.
 fn clear_agent() -> String {
     format!(
         "DO $$BEGIN IF EXISTS (SELECT FROM pg_catalog.pg_roles WHERE rolname = '{AGENT}' AND NOT \
@@ -90,8 +92,8 @@ fn clear_agent() -> String {
     )
 }
 
-/// The statements that make our roles, or make them what they have to be: one a line, to be run in
-/// the database `postgres`. They can be run again.
+/// Returns idempotent statements that create or repair our roles, one per line. Run them in the
+/// database `postgres`.
 pub fn statements(credentials: &Credentials) -> Vec<String> {
     let mut all = vec![clear_agent()];
     for role in roles(credentials) {
@@ -101,7 +103,7 @@ pub fn statements(credentials: &Credentials) -> Vec<String> {
     for function in FUNCTIONS.iter().take(GUARDED) {
         all.push(grant_function(function, rewind));
     }
-    // Everybody may connect, until that is revoked.
+    // PUBLIC has CONNECT by default, but that can be revoked.
     for user in [credentials.replication.user(), rewind] {
         all.push(grant_connect(user));
     }
@@ -116,30 +118,27 @@ fn grant_connect(user: &str) -> String {
     format!("GRANT CONNECT ON DATABASE \"{DATABASE}\" TO \"{user}\";")
 }
 
-/// Something that was taken from one of our roles, and is given back by a statement.
+/// A missing privilege or attribute of an internal role, with the SQL that restores it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
-    /// Whose it was.
     pub role: String,
-    /// What is wrong, as what the role does or has.
+    /// The problem, phrased to follow the role's name.
     pub what: String,
-    /// What mends it. It can hold a verifier: it is never shown.
+    /// SQL that fixes the problem. It can contain a SCRAM verifier, so it must never be shown.
     pub mend: String,
 }
 
-/// What the database is for which every one of them logs in.
+/// State of the database that our roles log in to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Entrance {
-    /// Open.
     Open,
-    /// There is none of that name.
     Missing,
-    /// It takes no connections, or none of others than superusers.
+    /// The database accepts no connections, or only those of superusers.
     Shut,
 }
 
-/// Looks at the database that our roles log in to. Works in any. Also returns the names of others
-/// that take connections, and whether this session is in that one.
+/// Returns the state of the login database, the names of other databases that accept connections,
+/// and whether this session is in the login database. Works from any database.
 pub async fn entrance(session: &mut Session) -> Result<(Entrance, Vec<String>, bool), Error> {
     let sql = "SELECT datname, datallowconn AND datconnlimit <> 0 AS open, \
                datname = current_database() AS here FROM pg_database \
@@ -158,8 +157,8 @@ pub async fn entrance(session: &mut Session) -> Result<(Entrance, Vec<String>, b
     Ok((entrance, others, here))
 }
 
-/// What opens that database again, for our roles alone: whoever closed it to all others is obeyed.
-/// To be run one by one.
+/// Returns statements that reopen the login database for our roles only, so it stays closed to
+/// other users. Run them one at a time.
 pub fn open_entrance(entrance: &Entrance, credentials: &Credentials) -> Vec<String> {
     let mut all = match entrance {
         Entrance::Open => return Vec::new(),
@@ -207,8 +206,8 @@ fn settings(major: u32, preloads: bool) -> Vec<(&'static str, &'static str)> {
     all
 }
 
-/// What was taken from our roles. To be asked in the database `postgres`, of a session of ours on a
-/// server of this major version.
+/// Finds missing privileges and attributes of our roles. `session` must be an internal session in
+/// the database `postgres`, on a server of this major version.
 pub async fn faults(
     session: &mut Session,
     credentials: &Credentials,
@@ -222,7 +221,7 @@ pub async fn faults(
         found.extend(faults_of(&role, row, &settings)?);
     }
     if found.iter().any(|fault| fault.what == MISSING) {
-        // The rest is asked once they are there.
+        // The remaining checks need the roles to exist.
         return Ok(found);
     }
     let rewind = credentials.rewind.user();
@@ -254,10 +253,10 @@ pub async fn faults(
     Ok(found)
 }
 
-/// What is wrong with a role that was dropped, or that this version is the first to have.
+/// Problem text for a role that was dropped, or that is new in this version.
 pub const MISSING: &str = "is not there";
 
-/// The question for what is known of a role.
+/// Returns the query for a role's attributes, privileges and settings.
 fn look(role: &Role<'_>, settings: &[(&str, &str)]) -> String {
     let name = role.name;
     let settings: Vec<_> =
@@ -304,7 +303,7 @@ fn faults_of(role: &Role<'_>, row: &Row, settings: &[(&str, &str)]) -> Result<Ve
         }
     }
     if role.login.is_none() {
-        // Our own sessions bring their settings along, and may connect to all databases.
+        // Agent sessions pass their own settings, and can connect to every database.
         return Ok(found);
     }
     if !row.flag("connect")? {
@@ -322,10 +321,11 @@ fn faults_of(role: &Role<'_>, row: &Row, settings: &[(&str, &str)]) -> Result<Ve
     Ok(found)
 }
 
-/// What is wrong with every role that was never looked at: no news.
+/// Problem text for a role without its expected settings. This is normal for a role that has never
+/// been checked.
 pub const SETTINGS: &str = "has no settings of its own";
 
-/// Something that changes with the passwords of our roles, and tells nothing of them.
+/// Returns a hash that changes with our roles' passwords but reveals nothing about them.
 pub async fn password_mark(
     session: &mut Session,
     credentials: &Credentials,
@@ -339,7 +339,7 @@ pub async fn password_mark(
     Ok(session.row(&sql).await?.text("mark")?.to_owned())
 }
 
-/// Gives a role its password again. It holds a verifier.
+/// Returns SQL that resets a role's password. It contains a SCRAM verifier.
 pub fn mend_password(login: &Login) -> String {
     format!("ALTER ROLE \"{}\" PASSWORD '{}';", login.user(), login.password().verifier())
 }

@@ -1,7 +1,7 @@
-//! The end of a server's logs, and what follows.
+//! Tails and follows PostgreSQL's server log files.
 //!
-//! Owns how much of them is read: what is asked for, from their end, however large they are. It blocks,
-//! so whoever calls it has a thread for that.
+//! Files are read backward from the end, and only as far as requested, regardless of their size.
+//! All calls block, so run them on a dedicated thread.
 
 use std::collections::BTreeMap;
 use std::fs::{File, Metadata, OpenOptions};
@@ -12,27 +12,27 @@ use std::time::UNIX_EPOCH;
 
 use quorate_types::calendar::days_since_1970;
 
-/// Most bytes of one file that are read at a time.
+/// Maximum number of bytes read from one file per call.
 const BYTES_MAX: u64 = 8 * 1024 * 1024;
-/// So much is read at once, from the end backwards.
+/// Chunk size for reading backward from the end.
 const STEP: u64 = 64 * 1024;
-/// Most bytes of a line that are kept.
+/// Maximum length of a line in bytes. Longer lines are truncated.
 const LINE_BYTES_MAX: usize = 16 * 1024;
-/// A time stands within so many bytes of the beginning of a line.
+/// A timestamp must be within this many bytes of the start of a line.
 const HEAD_BYTES: usize = 200;
-/// Zones differ by quarters of an hour.
+/// Time zone offsets are multiples of a quarter hour.
 const QUARTER_MS: i64 = 15 * 60 * 1000;
-/// Most lines that are returned of what was written since the last time.
+/// Maximum number of lines returned by each call after the first.
 const NEWS_MAX: usize = 10_000;
-/// Where a server logs in two formats, both files are written within this time.
+/// If a server logs in two formats, both files are modified within this window.
 const TOGETHER_MS: u64 = 60_000;
 
-/// A line of a log.
+/// A server log line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Line {
-    /// When it was written, in milliseconds since 1970; 0 where nothing tells.
+    /// Time of the line in Unix milliseconds; 0 if unknown.
     pub at_ms: u64,
-    /// Without its end.
+    /// Text without the line terminator.
     pub text: String,
 }
 
@@ -42,18 +42,17 @@ pub struct Logs {
     dir: PathBuf,
     since_ms: u64,
     lines: usize,
-    /// How far each file was read; `None` before the first time.
+    /// Read position in each file; `None` before the first read.
     read: Option<BTreeMap<PathBuf, Place>>,
 }
 
-/// A place in a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Place {
     inode: u64,
     offset: u64,
 }
 
-/// A log.
+/// Metadata of a log file.
 struct Log {
     path: PathBuf,
     inode: u64,
@@ -62,24 +61,26 @@ struct Log {
 }
 
 impl Logs {
-    /// The logs in `dir`: their last `lines` that were not written before `since_ms`, and what follows.
+    /// Creates a reader for the logs in `dir`. It returns the last `lines` lines written at or
+    /// after `since_ms`, and then follows the files.
     pub fn new(dir: PathBuf, since_ms: u64, lines: usize) -> Self {
         Self { dir, since_ms, lines, read: None }
     }
 
-    /// The end of the logs in order of time, and with each further call what was written since.
+    /// Returns the tail of the logs in chronological order. Each later call returns the lines
+    /// written since.
     ///
     /// # Errors
-    /// The directory or a file of it cannot be read.
+    /// The directory or one of its files cannot be read.
     pub fn read(&mut self) -> io::Result<Vec<Line>> {
         let logs = logs_in(&self.dir)?;
         let mut places = BTreeMap::new();
         let mut all: Vec<Line> = Vec::new();
-        // Those that were written to last come first.
+        // The most recently modified files come first.
         for log in &logs {
             let known = self.read.as_ref().map(|read| read.get(&log.path));
             let place = match known {
-                // Old files have nothing that is newer than what was found.
+                // An older file has nothing newer than the lines already found.
                 None if log.written_ms < self.since_ms.max(self.oldest(&all)) => {
                     Place { inode: log.inode, offset: log.length }
                 }
@@ -87,7 +88,7 @@ impl Logs {
                 Some(Some(at)) if at.inode == log.inode && at.offset <= log.length => {
                     self.take(log, at.offset, &mut all)?
                 }
-                // A new one, or one that was begun anew.
+                // The file is new, or was replaced or truncated.
                 Some(_) => self.take(log, 0, &mut all)?,
             };
             places.insert(log.path.clone(), place);
@@ -99,7 +100,8 @@ impl Logs {
         Ok(all)
     }
 
-    /// The time of the oldest line that is wanted of those that were found; 0 while more are wanted.
+    /// Returns the time of the oldest line that would be returned, or 0 while more lines are
+    /// needed.
     fn oldest(&self, found: &[Line]) -> u64 {
         if found.len() < self.lines {
             return 0;
@@ -109,7 +111,7 @@ impl Logs {
         times.get(times.len() - self.lines).copied().unwrap_or_default()
     }
 
-    /// Adds the last lines of a file from `from` on, and returns how far it was read.
+    /// Appends the file's last lines after offset `from`, and returns the new read position.
     fn take(&self, log: &Log, from: u64, all: &mut Vec<Line>) -> io::Result<Place> {
         let mut place = Place { inode: log.inode, offset: from };
         if log.length == from {
@@ -117,7 +119,7 @@ impl Logs {
         }
         let Some(mut file) = open(&log.path)? else { return Ok(place) };
         let (text, begin) = self.end_of(&mut file, log, from)?;
-        // What has no end yet is being written.
+        // An unterminated line is still being written.
         let Some(end) = text.iter().rposition(|b| *b == b'\n') else { return Ok(place) };
         place.offset = begin + end as u64 + 1;
         let lines = text.get(..end).unwrap_or_default().split(|b| *b == b'\n').map(line);
@@ -127,7 +129,8 @@ impl Logs {
         Ok(place)
     }
 
-    /// The end of a file that has the lines that are wanted, and where it begins: at the beginning of a line.
+    /// Reads enough of the file's end to cover the requested lines. Returns the bytes and their
+    /// offset, which is at the start of a line.
     fn end_of(&self, file: &mut File, log: &Log, from: u64) -> io::Result<(Vec<u8>, u64)> {
         let (mut parts, mut begin, mut lines) = (Vec::new(), log.length, 0);
         let most = from.max(log.length.saturating_sub(BYTES_MAX));
@@ -154,12 +157,12 @@ impl Logs {
     }
 }
 
-/// The logs in a directory, the newest first: of each only one format.
+/// Lists the log files in a directory, newest first, with only one format per log.
 fn logs_in(dir: &Path) -> io::Result<Vec<Log>> {
     let mut found: BTreeMap<PathBuf, Log> = BTreeMap::new();
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
-        // One that was removed just now is none.
+        // Skip a file that was just removed.
         let Ok(about) = std::fs::symlink_metadata(&path) else { continue };
         if !about.is_file() {
             continue;
@@ -176,7 +179,8 @@ fn logs_in(dir: &Path) -> io::Result<Vec<Log>> {
     Ok(logs)
 }
 
-/// Whether this one is read of two that have the same name in other formats: text, unless that is not in use.
+/// Checks whether `log` is preferred to `other`, the same log in another format. Plain text wins
+/// unless it is no longer written.
 fn goes_before(log: &Log, other: &Log) -> bool {
     let is_text =
         |log: &Log| !matches!(log.path.extension().and_then(|e| e.to_str()), Some("csv" | "json"));
@@ -191,8 +195,8 @@ fn written_ms(about: &Metadata) -> u64 {
     written.map_or(0, |at| u64::try_from(at.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// The user of PostgreSQL can put anything there, and the reader may be root: no link is followed, and
-/// nothing else than a file is read.
+/// Opens a regular file without following symlinks. The PostgreSQL OS user can put anything there,
+/// and the reader may be root.
 fn open(path: &Path) -> io::Result<Option<File>> {
     let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
     match OpenOptions::new().read(true).custom_flags(flags).open(path) {
@@ -212,10 +216,11 @@ fn line(raw: &[u8]) -> String {
     }
 }
 
-/// Lines with their times; one without has that of the line before it, which it goes on with.
+/// Attaches a time to each line. A line without a timestamp continues the previous one and gets its
+/// time.
 fn dated(lines: Vec<String>, written_ms: u64) -> Vec<Line> {
     let times: Vec<Option<Time>> = lines.iter().map(|line| time(line.as_bytes())).collect();
-    // The last line was written when the file was, which tells how far its zone is from UTC.
+    // The last line was written at the file's modification time, which gives the zone's UTC offset.
     let last = times.iter().rev().flatten().next();
     let ahead_ms = last.map_or(0, |last| last.ahead_ms(written_ms));
     let mut at_ms = times.iter().flatten().next().map_or(0, |first| first.utc(ahead_ms));
@@ -227,17 +232,18 @@ fn dated(lines: Vec<String>, written_ms: u64) -> Vec<Line> {
     all
 }
 
-/// The time in a line, as it stands there.
+/// A timestamp as written in a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Time {
-    /// As if it were UTC.
+    /// Local time in milliseconds, read as if it were UTC.
     local_ms: i64,
-    /// How far its zone is before UTC, where it says so. Most abbreviations say nothing.
+    /// UTC offset, if the line states one. Most zone abbreviations do not.
     ahead_ms: Option<i64>,
 }
 
 impl Time {
-    /// How far the zone is before UTC, where a line with this time was the last one of a file.
+    /// Returns the UTC offset. If it is not stated, infers it by assuming that this line was
+    /// written at `written_ms`.
     fn ahead_ms(self, written_ms: u64) -> i64 {
         let written = i64::try_from(written_ms).unwrap_or(i64::MAX);
         let away = self.local_ms.saturating_sub(written);
@@ -245,23 +251,23 @@ impl Time {
         self.ahead_ms.unwrap_or(quarters * QUARTER_MS)
     }
 
-    /// In UTC, where zones that say nothing are so far ahead.
+    /// Converts to UTC, using the given offset if the line states none.
     fn utc(self, ahead_ms: i64) -> u64 {
         u64::try_from(self.local_ms - self.ahead_ms.unwrap_or(ahead_ms)).unwrap_or(0)
     }
 
-    /// The latest that it may be, in a file that was written to then.
+    /// Returns the latest possible UTC time of this timestamp in a file modified at `written_ms`.
     fn utc_ms(self, written_ms: u64) -> u64 {
         match self.ahead_ms {
             Some(ahead) => self.utc(ahead),
-            // No zone is further behind UTC.
+            // No zone is further behind than UTC-12.
             None => self.utc(-12 * 4 * QUARTER_MS).min(written_ms),
         }
     }
 }
 
-/// The first date with a time in a line: `%m` and `%t` of `log_line_prefix` (manual, section 20.8.3), and
-/// the other formats write it alike.
+/// Parses the first timestamp in a line, in the format of `%m` and `%t` in `log_line_prefix`
+/// (manual, section 20.8.3). CSV and JSON logs use the same format.
 fn time(line: &[u8]) -> Option<Time> {
     const LENGTH: usize = "2026-11-22 01:45:07".len();
     let head = line.get(..HEAD_BYTES).unwrap_or(line);
@@ -298,7 +304,7 @@ fn digit(c: char) -> bool {
     c.is_ascii_digit()
 }
 
-/// How far a zone is before UTC, in milliseconds; `None` where its name does not say it.
+/// Returns a zone's UTC offset in milliseconds, or `None` if its name does not state it.
 fn ahead(zone: &str) -> Option<i64> {
     if matches!(zone, "UTC" | "GMT" | "Z") {
         return Some(0);

@@ -1,8 +1,8 @@
-//! The directories elsewhere that a copy is made in: for its WAL, and for its tablespaces.
+//! Creates and cleans up the external WAL and tablespace directories that a copy writes to.
 //!
-//! Owns that nothing of an unfinished copy stays there, however it ended: also the end of this process
-//! or of the machine, by a note beside the data directory. What is left would take room, and be in the
-//! way of the next copy.
+//! An unfinished copy must leave nothing there, because leftovers would waste disk space and block
+//! the next copy. A record next to the data directory makes cleanup possible even after a process
+//! or host crash.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -18,25 +18,26 @@ use crate::layout::Layout;
 use crate::os_user::OsUser;
 use crate::outlying::{cleared, is_of_wal, of, provide, remove_any, take_back};
 
-/// How often the directories of a copy that failed are cleared until that succeeds, and the pause
-/// before each time.
+/// Maximum number of attempts to clear a failed copy's directories, and the delay before each
+/// attempt.
 const CLEARINGS: u32 = 20;
 const CLEARING_PAUSE: Duration = Duration::from_millis(50);
 
-/// The directories that a copy is made in beside its data directory. Unless it is finished, what came
-/// into them is removed, however it ended.
+/// Guards the external directories of a copy. Unless the copy is finished, dropping the guard
+/// removes their contents.
 #[derive(Debug)]
 pub struct Made {
     user: OsUser,
-    /// For its WAL, where that lies elsewhere.
+    /// WAL directory, if it is outside the data directory.
     pub wal: Option<PathBuf>,
-    /// For tablespaces: the directory of the source, and ours.
+    /// Tablespace mapping: pairs of source directory and local directory.
     pub tablespaces: Vec<(PathBuf, PathBuf)>,
 }
 
 impl Made {
-    /// Makes them, on the disks where those of the data directory `old` are, and its WAL in the stead of
-    /// `wal`: a tablespace that it does not have gets the place that it has at the source.
+    /// Creates the directories on the same disks as those of the data directory `old`, and a WAL
+    /// directory to replace `wal`. A tablespace that `old` lacks gets the same path as on the
+    /// source.
     pub fn new(
         old: Option<&Path>,
         wal: Option<&Path>,
@@ -62,12 +63,12 @@ impl Made {
         spaces.chain(self.wal.take()).collect()
     }
 
-    /// They belong to a finished copy from now on.
+    /// Disarms the guard: the directories now belong to a finished copy.
     pub fn finish(mut self) {
         drop(self.dirs());
     }
 
-    /// Takes them back, before anything came into them.
+    /// Releases the directories before anything was written to them.
     pub fn take_back(mut self) {
         for dir in self.dirs() {
             take_back(&dir, &self.user);
@@ -75,13 +76,14 @@ impl Made {
     }
 }
 
-/// What an unfinished copy writes into: it has links to these directories at its end only.
+/// The record of the directories that an unfinished copy writes to. The copy gets its symlinks to
+/// them only at the end.
 impl Layout {
     fn made(&self) -> PathBuf {
         self.beside(".made")
     }
 
-    /// Remembers them, durably, before the copy begins.
+    /// Durably records the directories before the copy starts.
     pub(super) fn remember_made(&self, dirs: &[&Path], user: &OsUser) -> Result<(), Error> {
         if dirs.is_empty() {
             return self.forget_made();
@@ -90,12 +92,13 @@ impl Layout {
         files::write_atomic(&self.made(), &text, 0o600, user)
     }
 
-    /// Forgets them: the copy has its links.
+    /// Removes the record once the copy has its symlinks.
     pub(super) fn forget_made(&self) -> Result<(), Error> {
         files::remove_if_exists(&self.made()).map(drop)
     }
 
-    /// Removes what a copy that was cut off has left in them, but nothing in those that are `shared`.
+    /// Removes an interrupted copy's leftovers from the recorded directories, except those in
+    /// `shared`.
     pub(super) fn clear_made(
         &self,
         shared: &BTreeSet<PathBuf>,
@@ -104,9 +107,9 @@ impl Layout {
         let Some(text) = files::read_if_exists(&self.made())? else { return Ok(()) };
         let dirs = text.split(|b| *b == 0).map(|dir| PathBuf::from(OsStr::from_bytes(dir)));
         for dir in dirs.filter(|dir| !shared.contains(dir)) {
-            // The disk may be away, or the directory was removed.
+            // The disk may be unmounted, or the directory removed.
             if files::exists(&dir)? {
-                // Somebody may have put something else there since.
+                // Unrelated files may have been added since.
                 clear(&dir, is_of_copy, user)?;
                 take_back(&dir, user);
             }
@@ -126,7 +129,7 @@ impl Drop for Made {
             return;
         }
         cleared().extend(dirs.iter().cloned());
-        // Whoever writes there was killed just now, and may need a moment to end.
+        // The writing process was just killed and may take a moment to exit.
         std::thread::spawn(move || {
             for _ in 0..CLEARINGS {
                 std::thread::sleep(CLEARING_PAUSE);
@@ -140,7 +143,7 @@ impl Drop for Made {
     }
 }
 
-/// Removes what in `dir` has such a name.
+/// Removes the entries of `dir` whose names match the predicate.
 fn clear(dir: &Path, of: impl Fn(&OsStr) -> bool + Sync, user: &OsUser) -> Result<(), Error> {
     files::as_user(user, dir, || {
         let entries = fs::read_dir(dir).map_err(|e| Error::new("list", dir, e))?;
@@ -161,13 +164,13 @@ mod tests {
         let at = |name: &str| root.join(name);
         let layout = Layout::new(at("data"), at("run"), at("run"), at("log")).unwrap();
         let (wal, space, live) = (at("wal"), at("space"), at("live"));
-        // As the operator has made it; one that is in use by the data that is there.
+        // One directory created by the operator, and one in use by the existing data.
         fs::create_dir(&space).unwrap();
         fs::create_dir_all(live.join("PG_15_202209061")).unwrap();
         fs::create_dir_all(layout.pgdata.join("pg_tblspc")).unwrap();
         std::os::unix::fs::symlink(&live, layout.pgdata.join("pg_tblspc/16400")).unwrap();
 
-        // The machine loses its power while `pg_basebackup` writes: there are no links yet.
+        // Power fails while `pg_basebackup` is writing, before the symlinks exist.
         let theirs = BTreeMap::from([(16_401, space.clone())]);
         let made = Made::new(None, Some(&wal), &theirs, WallMillis(0), &user).unwrap();
         let new = layout.make_new_dir(&user).unwrap();

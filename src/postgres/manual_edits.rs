@@ -1,7 +1,7 @@
-//! Settings that somebody changed by hand, past the control plane.
+//! Detects configuration that was edited by hand, bypassing the control plane.
 //!
-//! Owns the comparison of the files in a data directory with what [`crate::start::install`] would
-//! write, and that what somebody wrote into them is not lost when they are written again.
+//! Compares the files in a data directory with what [`super::start::install`] would write, and
+//! saves the edited content before it is overwritten.
 
 use std::collections::BTreeSet;
 
@@ -13,35 +13,34 @@ use crate::{conf, connect, files, hba, replication_conf};
 
 /// The file of `ALTER SYSTEM`, which has precedence over all others.
 pub const SYSTEM_FILE: &str = "postgresql.auto.conf";
-/// SQLSTATE of what is switched off.
+/// SQLSTATE `feature_not_supported`, returned if `ALTER SYSTEM` is disabled.
 const NOT_SUPPORTED: &str = "0A000";
-/// Ending of the name under which the last content of a file is kept that was changed by hand.
+/// Suffix of the saved copy of a file that was edited by hand.
 const EDITED: &str = ".edited";
-/// The setting that is never put right in passing: see [`Changed::synchronous`].
+/// The setting that is never repaired as a side effect: see [`Changed::synchronous`].
 const NAMES: &str = "synchronous_standby_names";
 
-/// What is not as we left it.
+/// Differences between the configuration on disk and what we wrote.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Changed {
-    /// Files of ours with another content, or none.
+    /// Generated files that were changed or removed.
     pub files: Vec<&'static str>,
-    /// Settings of ours that were set with ALTER SYSTEM, or in its file.
+    /// Managed settings that were overridden with ALTER SYSTEM or by editing its file.
     pub overridden: BTreeSet<String>,
-    /// Whether who confirms commits is among it.
+    /// Whether `synchronous_standby_names` is affected.
     pub synchronous: bool,
 }
 
 impl Changed {
-    /// Whether all is as it was left.
     pub fn is_nothing(&self) -> bool {
         self.files.is_empty() && self.overridden.is_empty()
     }
 }
 
-/// Compares the files with those that [`start::install`] would make of the same settings.
+/// Compares the files with those that [`start::install`] would write for the same settings.
 ///
 /// # Errors
-/// A file cannot be read, or the settings cannot be written at all.
+/// A file cannot be read, or the settings cannot be rendered.
 pub fn changed(
     layout: &Layout,
     settings: &conf::Settings,
@@ -73,9 +72,9 @@ pub fn changed(
     Ok(changed)
 }
 
-/// Takes settings of ours out of what `ALTER SYSTEM` has set on a running server. A reload must
-/// follow. With `allow_alter_system = off` the server refuses that, to everybody: so nobody else
-/// writes the file then.
+/// Resets `ALTER SYSTEM` overrides of managed settings on a running server. A reload must follow.
+/// With `allow_alter_system = off`, the file is edited directly. That is safe because the server
+/// then rejects the command for all users.
 pub async fn take_back(
     session: &mut Session,
     layout: &Layout,
@@ -97,19 +96,17 @@ pub async fn take_back(
     Ok(())
 }
 
-/// Why what `ALTER SYSTEM` has set was not taken back.
+/// Errors from resetting `ALTER SYSTEM` overrides.
 #[derive(Debug, thiserror::Error)]
 pub enum TakeBackError {
-    /// The server was asked.
     #[error(transparent)]
     Sql(#[from] connect::Error),
-    /// Its file was written.
     #[error(transparent)]
     File(#[from] files::Error),
 }
 
-/// Keeps the content of files that are about to be written again, beside them, the last one of
-/// each. Readable for PostgreSQL's user only.
+/// Saves a copy next to each file that is about to be overwritten, replacing any earlier copy. Only
+/// the PostgreSQL OS user can read the copies.
 pub fn keep(layout: &Layout, user: &OsUser, names: &[&'static str]) -> Result<(), Error> {
     for name in names {
         if let Some(content) = files::read_if_exists(&layout.pgdata.join(name))? {
@@ -202,7 +199,7 @@ mod tests {
         fs::remove_file(file("quorate.conf")).unwrap();
         assert!(look().synchronous, "a file that is gone sets nothing");
         install();
-        // What the operator replaces as a whole does not become what everything rests on.
+        // A replaced `postgresql.conf` must not become the new base configuration.
         edit("postgresql.base.conf", "");
         fs::write(file("postgresql.conf"), "work_mem = '1MB'\n").unwrap();
         assert!(look().synchronous);

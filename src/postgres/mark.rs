@@ -1,8 +1,8 @@
-//! A mark on a data directory itself, as an extended attribute (xattr(7)).
+//! Marks a data directory as incomplete with an extended attribute (xattr(7)).
 //!
-//! Owns that what is half-done is known as that wherever its volume goes. What lies beside a mount
-//! point stays on the old machine, and `pg_rewind` removes every file within that its source lacks.
-//! Not every file system has such attributes, so it is the second of two marks.
+//! The attribute moves with the volume. A marker file next to a mount point would stay on the old
+//! host, and `pg_rewind` removes any file inside the directory that its source lacks. Not every
+//! file system supports extended attributes, so this is the second of two markers.
 
 use std::ffi::{CStr, CString};
 use std::io;
@@ -10,32 +10,34 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 const NAME: &CStr = c"user.quorate.incomplete";
-/// A mark is a short sentence; of a longer one this much is kept.
+/// Maximum length of the marker text. Longer text is truncated.
 const BYTES_MAX: usize = 200;
 
 fn c_path(dir: &Path) -> io::Result<CString> {
     CString::new(dir.as_os_str().as_bytes()).map_err(io::Error::other)
 }
 
-/// Sets the mark.
+/// Sets the marker.
 ///
 /// # Errors
-/// There is no such directory, it is somebody else's, or its file system has no attributes.
+/// The directory is missing or belongs to another user, or its file system has no extended
+/// attributes.
 pub fn set(dir: &Path, why: &str) -> io::Result<()> {
     let (path, value) = (c_path(dir)?, why.as_bytes());
     let len = value.len().min(BYTES_MAX);
-    // SAFETY: both strings end with a zero, and `len` bytes of the value are there.
+    // SAFETY: both strings are NUL-terminated, and `value` has at least `len` bytes.
     let rc = unsafe { libc::setxattr(path.as_ptr(), NAME.as_ptr(), value.as_ptr().cast(), len, 0) };
     if rc == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// The mark, if there is one. Where none can be there is none.
+/// Returns the marker, or `None` if it is not set, the directory is missing, or extended attributes
+/// are unsupported.
 ///
 /// # Errors
-/// It cannot be read.
+/// The attribute cannot be read.
 pub fn get(dir: &Path) -> io::Result<Option<String>> {
     let (path, mut value) = (c_path(dir)?, [0_u8; BYTES_MAX]);
-    // SAFETY: both strings end with a zero, and the buffer has the length that is given.
+    // SAFETY: both strings are NUL-terminated, and the buffer has the given length.
     let len = unsafe {
         libc::getxattr(path.as_ptr(), NAME.as_ptr(), value.as_mut_ptr().cast(), value.len())
     };
@@ -48,18 +50,19 @@ pub fn get(dir: &Path) -> io::Result<Option<String>> {
     }
 }
 
-/// Takes the mark away, if there is one.
+/// Removes the marker if it is set.
 ///
 /// # Errors
-/// It stays.
+/// The attribute cannot be removed.
 pub fn clear(dir: &Path) -> io::Result<()> {
     let path = c_path(dir)?;
-    // SAFETY: both strings end with a zero.
+    // SAFETY: both strings are NUL-terminated.
     let rc = unsafe { libc::removexattr(path.as_ptr(), NAME.as_ptr()) };
     if rc == 0 { Ok(()) } else { none(io::Error::last_os_error()) }
 }
 
-/// No such attribute, no directory, or no attributes at all.
+/// Ignores errors that mean a missing attribute, a missing directory, or no support for extended
+/// attributes.
 fn none(error: io::Error) -> io::Result<()> {
     let absent = [libc::ENODATA, libc::ENOENT, libc::ENOTDIR, libc::ENOTSUP, libc::ENOSYS];
     match error.raw_os_error() {

@@ -1,11 +1,11 @@
-//! Under which names standbys stream (`application_name`).
+//! The `application_name` under which each standby streams.
 //!
-//! Owns their form. PostgreSQL counts a confirmation by that name alone, which every client chooses
-//! (PostgreSQL manual, section 27.2.8.3): with a member's own name any `pg_receivewal` would release
-//! commits that no member has. A private name has a mark that is derived from the shared secret, so
-//! that nobody gets it by accident or by a guess. It is no password: `SHOW synchronous_standby_names`
-//! tells it to everybody who may ask. Who streams under it without the member's slot is still a
-//! stranger.
+//! PostgreSQL identifies a synchronous standby by this name alone, and any client can choose it
+//! (PostgreSQL manual, section 27.2.8.3). With a member's plain name, any `pg_receivewal` could
+//! acknowledge commits that no member has. A private name adds a suffix derived from the shared
+//! secret, so it cannot be used by accident or guessed. It is not a password: `SHOW
+//! synchronous_standby_names` reveals it to anyone allowed to run that. A client that uses the name
+//! without the member's slot is still treated as unknown.
 
 use std::fmt;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -16,10 +16,11 @@ use quorate_types::{ClusterName, MemberName};
 use crate::conf::Standby;
 use crate::status::Walsender;
 
-/// Digits of a mark. PostgreSQL cuts names at 63 bytes, and a member's has 40 at most.
+/// Length of the private suffix. PostgreSQL truncates names at 63 bytes, and a member name has at
+/// most 40.
 const MARK_DIGITS: usize = 22;
 
-/// The names of a cluster's members. Clones share what they are made of.
+/// Derives the `application_name` of each member of a cluster. Clones share the secret.
 #[derive(Clone)]
 pub struct Names {
     secret: Arc<RwLock<Secret>>,
@@ -33,53 +34,55 @@ impl fmt::Debug for Names {
 }
 
 impl Names {
-    /// Those of `cluster`, made of this (see `Secret::names`).
+    /// Creates the names for `cluster` from `secret` (see `Secret::names`).
     pub fn new(secret: Secret, cluster: ClusterName) -> Self {
         Self { secret: Arc::new(RwLock::new(secret)), cluster }
     }
 
-    /// From now on they are made of this: a node that was given a later secret of the control plane
-    /// hears only from the others what its names are made of.
+    /// Replaces the secret. A node that was given a later control plane secret learns only from its
+    /// peers which secret the names derive from.
     pub fn learn(&self, secret: &Secret) {
         secret.clone_into(&mut self.secret.write().unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// The name of `member`: its private one, or its own.
+    /// Returns the private or plain `application_name` of `member`.
     pub fn of(&self, member: &MemberName, private: bool) -> String {
         if !private {
             return member.to_string();
         }
         let secret = self.secret.read().unwrap_or_else(PoisonError::into_inner);
         let mark = secret.standby_mark(&self.cluster, member);
-        // No member's own name has a point.
+        // Member names never contain a dot.
         format!("{member}.{}", mark.expose().get(..MARK_DIGITS).unwrap_or_default())
     }
 
-    /// The member as one that confirms commits.
+    /// Returns the member's entry for `synchronous_standby_names`.
     pub fn standby(&self, member: &MemberName, private: bool) -> Standby {
         Standby { member: member.clone(), name: self.of(member, private) }
     }
 
-    /// Whose name this is, the private one or the own.
+    /// Returns the member with this private or plain name.
     pub fn member(&self, name: &str) -> Option<MemberName> {
         let own = name.split('.').next().unwrap_or_default();
         let member = MemberName::new(own).ok()?;
         (name == own || name == self.of(&member, true)).then_some(member)
     }
 
-    /// The member whose walreceiver this walsender serves: it holds the member's slot, and has one of
-    /// its names, which a base backup through the slot has not.
+    /// Returns the member whose walreceiver this walsender serves. The walsender must hold the
+    /// member's slot and have one of its names, which excludes a base backup that uses the slot.
     pub fn served(&self, walsender: &Walsender) -> Option<MemberName> {
         let member = self.member(&walsender.application_name)?;
         let slot = member.slot_name();
-        // A slot's name is not enough to have the member's: two characters became one.
+        // The slot name alone does not identify the member, because `-` and `_` map to the same
+        // character.
         let holds =
             walsender.slot.as_deref() == Some(slot.as_str()) && !walsender.slot_is_temporary;
         holds.then_some(member)
     }
 }
 
-/// The names that a value of `synchronous_standby_names` lists. It is ours, so they are in quotes.
+/// Returns the names in a `synchronous_standby_names` value that we generated, in which all names
+/// are quoted.
 pub fn listed(setting: &str) -> impl Iterator<Item = &str> {
     // Every second part is within quotes.
     setting.split('"').skip(1).step_by(2)

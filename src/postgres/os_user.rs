@@ -1,8 +1,8 @@
-//! The operating system user that PostgreSQL's programs run as, and how they are run.
+//! The OS user that PostgreSQL's programs run as, and running commands as that user.
 //!
-//! Owns the change of user, the clean environment, deadlines, and that nothing that we start is
-//! left behind: each command has its own process group, which is killed when its deadline passes
-//! or its future is dropped. No password is ever an argument: arguments are public on a machine.
+//! Handles the user switch, a clean environment and timeouts. No child process is left behind: each
+//! command has its own process group, which is killed when the command times out or its future is
+//! dropped. Passwords are never passed as arguments, because every user on the host can see those.
 
 use std::collections::BTreeMap;
 use std::ffi::{CString, OsStr, OsString};
@@ -14,73 +14,53 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
-/// How much of a command's output is kept: the last part, where the error is.
+/// Maximum amount of a command's output to keep. The end is kept, because that is where the error
+/// is.
 const OUTPUT_BYTES_MAX: usize = 256 << 10;
-/// How much of it is put into an error message.
+/// Maximum amount of output to include in an error message.
 const EXCERPT_BYTES_MAX: usize = 2000;
 
-/// What can go wrong with the user or with a command.
+/// Errors from resolving the OS user or running a command.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// There is no such user on this machine.
     #[error("there is no operating system user {name:?}; create it or set another one")]
-    NoSuchUser {
-        /// Its name.
-        name: String,
-    },
-    /// PostgreSQL refuses to run as root, and we may not choose a user silently.
+    NoSuchUser { name: String },
+    /// PostgreSQL refuses to run as root, and we must not silently choose another user.
     #[error("PostgreSQL does not run as root; configure another operating system user")]
     Root,
     /// Only root can run commands as another user.
     #[error("running as user {current:?}, PostgreSQL cannot be run as {wanted:?}")]
     NotRoot {
-        /// Who we are.
         current: String,
-        /// Who was configured.
+        /// The configured user.
         wanted: String,
     },
-    /// A system call about users failed.
     #[error("cannot look up operating system users: {0}")]
     Lookup(#[from] nix::Error),
-    /// The program could not be started.
     #[error("cannot start {}: {source}", program.display())]
-    Spawn {
-        /// The program.
-        program: PathBuf,
-        /// The system's answer.
-        source: std::io::Error,
-    },
-    /// The program ran longer than it may; it was killed.
+    Spawn { program: PathBuf, source: std::io::Error },
     #[error("{program} did not finish within {deadline:?} and was killed{excerpt}")]
     Deadline {
-        /// The program's name.
         program: String,
-        /// The time it had.
         deadline: Duration,
-        /// The end of what it printed.
+        /// The end of the program's output.
         excerpt: String,
     },
-    /// The program reported failure.
+    /// The program exited unsuccessfully.
     #[error("{program} failed ({status}){excerpt}")]
     Failed {
-        /// The program's name.
         program: String,
-        /// Its exit status as text.
+        /// Exit status as text.
         status: String,
-        /// The end of what it printed.
+        /// The end of the program's output.
         excerpt: String,
     },
-    /// Its output could not be read or its input not be written.
+    /// Reading the program's output or writing its input failed.
     #[error("lost contact with {program}: {source}")]
-    Io {
-        /// The program's name.
-        program: String,
-        /// The system's answer.
-        source: std::io::Error,
-    },
+    Io { program: String, source: std::io::Error },
 }
 
-/// A user of this machine, as the one PostgreSQL runs as.
+/// An OS user that commands and file operations run as.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OsUser {
     name: String,
@@ -92,8 +72,8 @@ pub struct OsUser {
 }
 
 impl OsUser {
-    /// The user that PostgreSQL runs as: as root the configured one, or `postgres`; otherwise
-    /// ourselves, and a configured name must then be ours.
+    /// Resolves the user that PostgreSQL runs as. As root, that is the configured user, or
+    /// `postgres` by default. Otherwise, it is the current user, and a configured name must match.
     pub fn resolve(configured: Option<&str>) -> Result<Self, Error> {
         let current = Self::current()?;
         if current.uid != 0 {
@@ -113,12 +93,12 @@ impl OsUser {
         Self::from_entry(user, true)
     }
 
-    /// Ourselves.
+    /// Returns the user that this process runs as.
     pub fn current() -> Result<Self, Error> {
         let uid = nix::unistd::geteuid();
         match nix::unistd::User::from_uid(uid)? {
             Some(user) => Self::from_entry(user, false),
-            // A container may run us under a number without a name.
+            // A container may run us under a UID without a passwd entry.
             None => Ok(Self {
                 name: uid.to_string(),
                 uid: uid.as_raw(),
@@ -144,38 +124,36 @@ impl OsUser {
         })
     }
 
-    /// Its name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Its user id.
     pub fn uid(&self) -> u32 {
         self.uid
     }
 
-    /// Its primary group id.
+    /// Returns the primary group ID.
     pub fn gid(&self) -> u32 {
         self.gid
     }
 
-    /// All its group ids.
+    /// Returns all group IDs.
     pub fn groups(&self) -> &[u32] {
         &self.groups
     }
 
-    /// Whether commands change to this user, that is, whether we are root.
+    /// Whether commands switch to this user, which is the case if we are root.
     pub fn switches(&self) -> bool {
         self.switches
     }
 
-    /// Runs `work` with this user's rights to files, on a thread of its own that ends with it: where
-    /// we are root, nothing that this user plants on the way, such as a link, leads to more than the
-    /// user may reach itself. What is made belongs to the user. Signals and other rights of that
-    /// thread stay ours (`setfsuid(2)`). Meanwhile the process leaves no core dump.
+    /// Runs `work` with this user's file permissions on a short-lived thread. If we are root,
+    /// nothing that the user plants in a path, such as a symlink, can reach more than the user
+    /// could. New files belong to the user. The thread keeps our signal permissions and other
+    /// privileges (`setfsuid(2)`). The process cannot dump core meanwhile.
     ///
     /// # Errors
-    /// The thread cannot be started, or the rights cannot be taken: nothing was done then.
+    /// The thread cannot be started or the permissions cannot be assumed. `work` has not run.
     pub fn act<T: Send>(&self, work: impl FnOnce() -> T + Send) -> std::io::Result<T> {
         if !self.switches {
             return Ok(work());
@@ -191,11 +169,11 @@ impl OsUser {
         })
     }
 
-    /// Like [`OsUser::act`], but on the calling thread, which makes it cheap enough for every single file. `work` must not
-    /// start threads or tasks: they would keep this user's rights.
+    /// Like [`OsUser::act`], but on the calling thread, which is cheap enough to use for each file.
+    /// `work` must not start threads or tasks, because they would keep this user's permissions.
     ///
     /// # Errors
-    /// The rights cannot be taken: nothing was done then.
+    /// The permissions cannot be assumed. `work` has not run.
     pub fn with_file_rights<T>(&self, work: impl FnOnce() -> T) -> std::io::Result<T> {
         if !self.switches {
             return Ok(work());
@@ -206,7 +184,8 @@ impl OsUser {
         Ok(work())
     }
 
-    /// For this thread alone: the wrappers of the C library may change all threads.
+    /// Changes the file system IDs of this thread only. Uses raw system calls, because the libc
+    /// wrappers may change all threads.
     fn take_file_rights(&self) -> std::io::Result<()> {
         use libc::{SYS_setfsgid, SYS_setfsuid, SYS_setgroups, syscall};
         // SAFETY: plain system calls; `groups` lives until they return.
@@ -216,7 +195,7 @@ impl OsUser {
             }
             syscall(SYS_setfsgid, self.gid);
             syscall(SYS_setfsuid, self.uid);
-            // They do not fail. Asked for what nobody has, they say what holds.
+            // These calls report no errors. With an invalid ID, they return the current one.
             let holds = (syscall(SYS_setfsgid, u32::MAX), syscall(SYS_setfsuid, u32::MAX));
             if holds != (i64::from(self.gid), i64::from(self.uid)) {
                 return Err(std::io::ErrorKind::PermissionDenied.into());
@@ -225,9 +204,8 @@ impl OsUser {
         Ok(())
     }
 
-    /// The environment of every program that we start as this user: nothing is inherited but the
-    /// time zone, messages are in English because we parse some, and `PG*` variables of whoever
-    /// started us mean nothing.
+    /// Returns the environment for programs run as this user. Only the time zone is inherited, so
+    /// the caller's `PG*` variables have no effect. Messages are in English because we parse some.
     pub fn environment(&self) -> BTreeMap<OsString, OsString> {
         let mut env = BTreeMap::new();
         let mut set = |k: &str, v: &OsStr| env.insert(OsString::from(k), v.to_owned());
@@ -243,8 +221,8 @@ impl OsUser {
     }
 }
 
-/// Makes the process dumpable again when dropped. A change of file rights turns that off for the whole process, whose files
-/// in `/proc` then change their owner.
+/// Makes the process dumpable again when dropped. Changing the file system IDs clears that flag for
+/// the whole process, which changes the owner of its files in `/proc`.
 struct KeepDumpable(bool);
 
 impl KeepDumpable {
@@ -258,13 +236,14 @@ impl KeepDumpable {
 impl Drop for KeepDumpable {
     fn drop(&mut self) {
         if self.0 {
-            // SAFETY: plain system call. Nobody else may trace us: our user is root throughout.
+            // SAFETY: plain system call. No other user can trace us, because we remain root
+            // throughout.
             unsafe { libc::prctl(libc::PR_SET_DUMPABLE, 1) };
         }
     }
 }
 
-/// Gives this thread its earlier file rights back when dropped.
+/// Restores this thread's file system IDs and groups when dropped.
 struct RestoreFileRights {
     uid: libc::c_long,
     gid: libc::c_long,
@@ -294,12 +273,12 @@ impl Drop for RestoreFileRights {
     }
 }
 
-/// What a program printed and how it ended.
+/// Exit status and output of a program.
 #[derive(Debug, Clone)]
 pub struct Output {
-    /// Whether it ended with status 0.
+    /// Whether it exited with status 0.
     pub success: bool,
-    /// Its exit status as text.
+    /// Exit status as text.
     pub status: String,
     /// The last 256 KiB of its standard output.
     pub stdout: String,
@@ -307,7 +286,7 @@ pub struct Output {
     pub stderr: String,
 }
 
-/// A program about to run as a given user.
+/// Builder for running a program as a given user.
 #[derive(Debug)]
 pub struct Command {
     program: PathBuf,
@@ -320,20 +299,21 @@ pub struct Command {
     hidden: Vec<std::ffi::CString>,
 }
 
-/// Kills a process group when it is dropped before the program was seen to end.
+/// Kills a process group when dropped, unless the program is known to have exited.
 struct KillGroup(Option<i32>);
 
 impl Drop for KillGroup {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
-            // SAFETY: plain system call. The leader has not been reaped, so the number is ours.
+            // SAFETY: plain system call. The leader has not been reaped, so its PID has not been
+            // reused.
             unsafe { libc::kill(-group, libc::SIGKILL) };
         }
     }
 }
 
 impl Command {
-    /// Runs `program` as `user`, for at most `deadline`.
+    /// Creates a command that runs `program` as `user` with a timeout.
     pub fn new(program: &Path, user: &OsUser, deadline: Duration) -> Self {
         Self {
             program: program.to_owned(),
@@ -347,16 +327,16 @@ impl Command {
         }
     }
 
-    /// Runs it where there is no network, and when others do not want the processor and the disk. Where the system does
-    /// not permit that, it does not start.
+    /// Runs the program without network access and at low CPU and I/O priority. It fails to start
+    /// if the system does not permit that.
     #[must_use]
     pub fn apart(mut self) -> Self {
         self.apart = true;
         self
     }
 
-    /// Runs it where this directory is empty, and cannot be written to. Where the system does not permit that, it does
-    /// not start.
+    /// Hides `dir` from the program behind an empty read-only mount. It fails to start if the
+    /// system does not permit that.
     #[must_use]
     pub fn without(mut self, dir: &Path) -> Self {
         self.hidden.extend(std::ffi::CString::new(dir.as_os_str().as_encoded_bytes()));
@@ -384,26 +364,25 @@ impl Command {
         self
     }
 
-    /// What the program reads; nothing by default.
+    /// Sets the program's standard input, which is empty by default.
     #[must_use]
     pub fn stdin(mut self, input: impl Into<Vec<u8>>) -> Self {
         self.stdin = input.into();
         self
     }
 
-    /// Runs it and returns what it printed, whatever its exit status.
+    /// Runs the program and returns its output, regardless of the exit status.
     pub async fn run(self) -> Result<Output, Error> {
         self.run_with(|_| {}).await
     }
 
-    /// Runs it; an exit status other than 0 is an error that carries the end of its output.
+    /// Runs the program. A nonzero exit status is an error that includes the end of the output.
     pub async fn run_ok(self) -> Result<Output, Error> {
         let program = self.name();
         check(&program, self.run().await?)
     }
 
-    /// Like [`Command::run`], and gives every piece of its standard error to `on_stderr` as it
-    /// comes.
+    /// Like [`Command::run`], and passes each chunk of stderr to `on_stderr` as it arrives.
     pub async fn run_with(self, on_stderr: impl FnMut(&[u8])) -> Result<Output, Error> {
         let program = self.name();
         let deadline = self.deadline;
@@ -422,8 +401,8 @@ impl Command {
         }
     }
 
-    /// Like [`Command::run`], but kills the program once `stop` ends. What it printed until then is
-    /// read to its end, so that it can be told how far it was.
+    /// Like [`Command::run`], but kills the program when `stop` completes. Its output is still read
+    /// to the end, so the caller can tell how far it got.
     pub async fn run_until(self, stop: impl Future<Output = ()>) -> Result<Output, Error> {
         let (program, deadline) = (self.name(), self.deadline);
         let (mut out, mut err) = (Tail::default(), Tail::default());
@@ -456,7 +435,7 @@ impl Command {
         command.args(&self.args).env_clear().envs(&self.env).current_dir("/");
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command.kill_on_drop(true);
-        // SAFETY: it is one system call.
+        // SAFETY: the function makes a single system call.
         unsafe { command.pre_exec(quorate_host::priority::leave_session) };
         become_user(&mut command, &self.user, self.apart, self.hidden);
         let mut child = command
@@ -468,7 +447,7 @@ impl Command {
         let input = self.stdin;
         let feed = async {
             if let Some(mut pipe) = stdin {
-                // A program that does not read its input says why on its standard error.
+                // A program that does not read its input explains why on stderr.
                 let _ = pipe.write_all(&input).await;
             }
             Ok(())
@@ -479,10 +458,11 @@ impl Command {
         let stop = async {
             stop.await;
             if let Some(leader) = leader {
-                // SAFETY: plain system call. The leader has not been reaped, so the number is ours.
+                // SAFETY: plain system call. The leader has not been reaped, so its PID has not
+                // been reused.
                 unsafe { libc::kill(-leader, libc::SIGKILL) };
             }
-            // The pipes end with it.
+            // Killing the group closes the pipes, which completes the other branch.
             std::future::pending::<()>().await;
         };
         let ended = async { tokio::try_join!(feed, read_out, read_err) };
@@ -496,21 +476,20 @@ impl Command {
     }
 }
 
-/// From now on this thread works when others do not want to, on the processor and on the disk. Programs that it starts
-/// do the same.
+/// Lowers the CPU and I/O priority of this thread and of the programs that it starts.
 pub fn humble() {
     const NICE: libc::c_int = 10;
-    /// `IOPRIO_CLASS_BE` with its last level, for `IOPRIO_WHO_PROCESS`.
+    /// `IOPRIO_CLASS_BE` at its lowest priority. The next constant is `IOPRIO_WHO_PROCESS`.
     const LAST: libc::c_int = 2 << 13 | 7;
     const OF_THREAD: libc::c_int = 1;
-    // SAFETY: both take numbers alone; 0 is this thread. What fails changes nothing.
+    // SAFETY: both calls take only integers; 0 means this thread. A failure changes nothing.
     unsafe {
         libc::setpriority(libc::PRIO_PROCESS, 0, NICE);
         libc::syscall(libc::SYS_ioprio_set, OF_THREAD, 0, LAST);
     }
 }
 
-/// Makes a command drop its privileges for good, with umask 077 and no extra groups.
+/// Makes a command permanently drop its privileges, with umask 077 and only the user's own groups.
 fn become_user(
     command: &mut tokio::process::Command,
     user: &OsUser,
@@ -519,7 +498,7 @@ fn become_user(
 ) {
     let (switches, uid, gid, groups) = (user.switches, user.uid, user.gid, user.groups.clone());
     let parent = i32::try_from(std::process::id()).unwrap_or_default();
-    // Who is not root has a right to it in a namespace of users of his own.
+    // A non-root user needs a user namespace to be allowed to unshare the others.
     let right = if switches { 0 } else { libc::CLONE_NEWUSER };
     let network = if apart { libc::CLONE_NEWNET } else { 0 };
     let alone = network | if hidden.is_empty() { 0 } else { libc::CLONE_NEWNS };
@@ -532,7 +511,7 @@ fn become_user(
                 return Err(std::io::Error::last_os_error());
             }
             let (none, empty) = (std::ptr::null(), c"tmpfs".as_ptr());
-            // First, so that nobody else sees what is mounted here.
+            // Do this first, so that the mounts below do not propagate to other processes.
             let own = libc::MS_REC | libc::MS_SLAVE;
             if !hidden.is_empty() && libc::mount(none, c"/".as_ptr(), none, own, none.cast()) != 0 {
                 return Err(std::io::Error::last_os_error());
@@ -552,9 +531,10 @@ fn become_user(
             {
                 return Err(std::io::Error::last_os_error());
             }
-            // A tool that outlived the daemon would go on writing into a directory that the next
-            // daemon takes for its own. After the change of user, which clears it. The thread that
-            // starts it is one of the runtime's, which live as long as the process.
+            // A tool that outlived the daemon would keep writing to a directory that the next
+            // daemon considers its own. Set this after the user switch, which clears it. The signal
+            // fires when the spawning thread exits, and runtime threads live as long as the
+            // process.
             if libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) != 0 {
                 return Err(std::io::Error::last_os_error());
             }
@@ -578,7 +558,7 @@ pub fn check(program: &str, output: Output) -> Result<Output, Error> {
     Err(Error::Failed { program: program.to_owned(), status: output.status, excerpt })
 }
 
-/// The last lines of `text`, for an error message.
+/// Returns the end of `text`, for an error message.
 fn excerpt(text: &str) -> String {
     let text = text.trim();
     if text.is_empty() {
@@ -591,7 +571,7 @@ fn excerpt(text: &str) -> String {
     format!(": {}", &text[from..])
 }
 
-/// The end of a stream, bounded.
+/// A bounded buffer that keeps the end of a stream.
 #[derive(Default)]
 struct Tail(Vec<u8>);
 
@@ -602,7 +582,8 @@ impl Tail {
         mut each: impl FnMut(&[u8]),
     ) -> std::io::Result<()> {
         let Some(mut pipe) = pipe else { return Ok(()) };
-        // On the heap: every future around this one would be as much larger, some of them twice.
+        // Allocate on the heap: an inline array would enlarge every enclosing future, some by twice
+        // its size.
         let mut buffer = vec![0; 8192];
         loop {
             let n = pipe.read(&mut buffer).await?;
@@ -660,7 +641,7 @@ mod tests {
         let said = shell.apart().run_ok().await.unwrap().stdout;
         let words: Vec<_> = said.split_whitespace().collect();
         let [devices @ .., nice] = &words[..] else { panic!("{said}") };
-        // Tunnels that the kernel puts into every namespace lead nowhere.
+        // The kernel adds unconnected tunnel devices to every namespace.
         assert!(devices.contains(&"lo") && !devices.iter().any(|name| name.starts_with("eth")));
         assert!(nice.parse::<i32>().unwrap() >= 10, "{said}");
     }
@@ -692,7 +673,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_whole_group_dies_at_the_deadline() {
-        // The grandchild holds the pipe open: it must be gone for the file to stay as it is.
+        // The grandchild holds the pipe open and must be killed too.
         let script = "sleep 1000 & echo $! >&2; wait";
         let error = shell(script, Duration::from_secs(3)).run().await.unwrap_err();
         let Error::Deadline { excerpt, .. } = error else { panic!("{error}") };
@@ -719,7 +700,7 @@ mod tests {
         std::fs::set_permissions(dir.path(), mode(0o777)).unwrap();
         let (secret, made) = (dir.path().join("secret"), dir.path().join("made"));
         std::fs::write(&secret, "x").unwrap();
-        // Not by root's group either.
+        // Root's group must not grant access either.
         std::fs::set_permissions(&secret, mode(0o640)).unwrap();
         assert!(user.act(|| std::fs::read(&secret)).unwrap().is_err());
         user.act(|| std::fs::write(&made, "y")).unwrap().unwrap();

@@ -1,12 +1,12 @@
-//! What belongs to a data directory and lies elsewhere: `pg_wal` and tablespaces behind links.
+//! A data directory's external directories: `pg_wal` and tablespaces behind symlinks.
 //!
-//! Owns that a copy leaves them on the disks where they are, that each data directory has directories
-//! of its own there, also one that is kept aside, and that they are counted and removed with it.
+//! A copy keeps them on the same disks. Each data directory, including one that is set aside, has
+//! its own external directories, which are counted and removed with it.
 //!
-//! A copy never takes the place of what is there, and nothing is renamed: it gets a new directory
-//! beside the old one, `<directory>.quorate-<UTC time>`, or, where that would be another file system,
-//! below it. Once the old one is empty the next copy is made there again. Links in a data directory
-//! are PostgreSQL's user's: whatever they lead to is changed with the rights of that user.
+//! A copy never replaces or renames an existing directory. It gets a new sibling,
+//! `<directory>.quorate-<UTC time>`, or a subdirectory if a sibling would be on another file
+//! system. Once the original directory is empty, the next copy uses it again. The PostgreSQL OS
+//! user controls the symlinks in a data directory, so their targets are changed only as that user.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -22,24 +22,25 @@ use crate::files::{self, Error};
 use crate::os_user::OsUser;
 use crate::volume;
 
-/// How the names of our directories begin, or go on after that of the directory which they replace.
+/// Marks the directories that we create: the prefix of a subdirectory's name, or part of a
+/// sibling's suffix.
 const MARK: &str = "quorate-";
-/// Bytes of a stamp such as `20260131T235959Z`.
+/// Length of a timestamp such as `20260131T235959Z`.
 const STAMP: usize = 16;
-/// Offset of the catalog version in `pg_control`: behind the system identifier and the version of the
-/// file itself.
+/// Offset of the catalog version in `pg_control`, after the system identifier and the control file
+/// version.
 const CATALOG_OFFSET: u64 = 12;
 
-/// One directory that lies elsewhere.
+/// An external WAL or tablespace directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outlying {
-    /// The oid of the tablespace; `None` for `pg_wal`.
+    /// Tablespace OID; `None` for `pg_wal`.
     pub tablespace: Option<u32>,
-    /// The directory that the link leads to.
+    /// Target of the symlink.
     pub dir: PathBuf,
 }
 
-/// What of the data directory lies elsewhere. Links that lead nowhere are in it.
+/// Lists the external directories of a data directory, including the targets of dangling symlinks.
 pub fn of(pgdata: &Path) -> Result<Vec<Outlying>, Error> {
     let mut found = Vec::new();
     let wal = pgdata.join("pg_wal");
@@ -75,7 +76,7 @@ fn is_link(path: &Path) -> Result<bool, Error> {
     }
 }
 
-/// The directory in whose stead `dir` was made, if we made it.
+/// Returns the directory that `dir` substitutes for if we created it, and otherwise `dir` itself.
 fn origin(dir: &Path) -> PathBuf {
     let stamped = |rest: &str| rest.len() == STAMP && rest.ends_with('Z');
     let name = dir.file_name().unwrap_or_default().to_string_lossy();
@@ -88,14 +89,14 @@ fn origin(dir: &Path) -> PathBuf {
     }
 }
 
-/// Directories whose content is being removed: what came into them now would go, too.
+/// Directories that are being cleared. Anything written to them now would also be removed.
 static CLEARED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
 pub(super) fn cleared() -> MutexGuard<'static, BTreeSet<PathBuf>> {
     CLEARED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Whether nothing is at `dir`, or nothing in it.
+/// Checks whether `dir` is missing or empty, and is not being cleared.
 fn is_free(dir: &Path) -> Result<bool, Error> {
     if cleared().contains(dir) {
         return Ok(false);
@@ -107,12 +108,14 @@ fn is_free(dir: &Path) -> Result<bool, Error> {
     }
 }
 
-/// Makes an empty directory in the stead of `dir`, which keeps what it has: `dir` itself where that is
-/// free. Below it only where its content is `own`, or nobody's: a rewind of another member of this
-/// machine would remove what is below its tablespace.
+/// Returns an empty directory to use instead of `dir`, whose contents are left alone. That is `dir`
+/// itself if it is free. A subdirectory is used only if the contents are our `own` or belong to no
+/// server, because rewinding another member on this host would remove anything below its
+/// tablespace.
 ///
 /// # Errors
-/// PostgreSQL's user may not make one, or a link leads nowhere. The error names the directory.
+/// The PostgreSQL OS user cannot create the directory, or a symlink is dangling. The error names
+/// the directory.
 pub fn provide(dir: &Path, own: bool, at: WallMillis, user: &OsUser) -> Result<PathBuf, Error> {
     let origin = origin(dir);
     if let Some((link, _)) = volume::dangling(&origin) {
@@ -132,7 +135,7 @@ pub fn provide(dir: &Path, own: bool, at: WallMillis, user: &OsUser) -> Result<P
             if files::exists(&beside)? || files::exists(&below)? {
                 continue;
             }
-            // What is beside a mount point is another file system.
+            // A sibling of a mount point is on another file system.
             if !mounted {
                 match make(&beside) {
                     Ok(()) => return Ok(beside),
@@ -149,7 +152,7 @@ pub fn provide(dir: &Path, own: bool, at: WallMillis, user: &OsUser) -> Result<P
     })
 }
 
-/// Whether some server has a tablespace in `dir`.
+/// Checks whether any server has a tablespace in `dir`.
 fn is_tablespace(dir: &Path) -> Result<bool, Error> {
     let entries = fs::read_dir(dir).map_err(|e| Error::new("list", dir, e))?;
     let mut names = entries.flatten().map(|entry| entry.file_name());
@@ -162,9 +165,9 @@ fn make(dir: &Path) -> Result<(), Error> {
     files::sync_parent(dir)
 }
 
-/// Takes back what [`provide`] has made and nobody has used.
+/// Removes a directory that [`provide`] created, if it is empty.
 pub fn take_back(dir: &Path, user: &OsUser) {
-    // Not one that was there before, and never one that holds something.
+    // Never remove a preexisting or non-empty directory.
     if origin(dir) != dir {
         let _ = files::as_user(user, dir, || {
             fs::remove_dir(dir).map_err(|e| Error::new("remove", dir, e))
@@ -172,10 +175,11 @@ pub fn take_back(dir: &Path, user: &OsUser) {
     }
 }
 
-/// What in `outlying` belongs to `pgdata`: others may have directories of their own there.
+/// Lists the entries of an external directory that belong to `pgdata`. Other servers may have their
+/// own entries there.
 fn contents(pgdata: &Path, outlying: &Outlying) -> Result<Vec<PathBuf>, Error> {
     if outlying.tablespace.is_some() {
-        // Where that is not known, none of what is there is known to be its own.
+        // If the version directory is unknown, no entry is known to belong to `pgdata`.
         return Ok(version_dir(pgdata).map(|own| outlying.dir.join(own)).into_iter().collect());
     }
     let mut paths = match list(&outlying.dir) {
@@ -186,8 +190,8 @@ fn contents(pgdata: &Path, outlying: &Outlying) -> Result<Vec<PathBuf>, Error> {
     Ok(paths)
 }
 
-/// Whether PostgreSQL makes something with this name in `pg_wal`. What else is there is somebody's who
-/// has the same disk: an archive, the WAL of another server.
+/// Checks whether PostgreSQL creates an entry with this name in `pg_wal`. Other entries belong to
+/// other users of the disk, such as an archive or another server's WAL.
 pub(super) fn is_of_wal(name: &OsStr) -> bool {
     const NAMES: [&str; 4] = ["archive_status", "summaries", "RECOVERYXLOG", "RECOVERYHISTORY"];
     let Some((stem, ending)) = parts(name) else { return false };
@@ -197,18 +201,18 @@ pub(super) fn is_of_wal(name: &OsStr) -> bool {
         || (is_hex(stem, 8) && ending == "history")
 }
 
-/// Whether it is the name of a segment of WAL, or of what says something of one: nobody makes these
-/// anew.
+/// Checks whether this is the name of a WAL segment, a partial segment or a backup history file.
+/// These cannot be recreated.
 pub fn is_segment(name: &OsStr) -> bool {
     let fits =
         |ending: &str| ending.is_empty() || ending == "partial" || ending.ends_with("backup");
     parts(name).is_some_and(|(stem, ending)| is_hex(stem, 24) && fits(ending))
 }
 
-/// The name up to its first dot, and what comes after it.
+/// Splits a name at its first dot.
 fn parts(name: &OsStr) -> Option<(&str, &str)> {
     let name = name.to_str()?;
-    // We write a file under this name first.
+    // The suffix of our temporary files.
     let name = name.strip_suffix(".quorate-tmp").unwrap_or(name);
     Some(name.split_once('.').unwrap_or((name, "")))
 }
@@ -217,8 +221,8 @@ fn is_hex(text: &str, digits: usize) -> bool {
     text.len() == digits && text.bytes().all(|b| b.is_ascii_hexdigit())
 }
 
-/// The directory in each tablespace that is of this data directory's version, such as
-/// `PG_15_202209061`.
+/// Returns the name of this data directory's version-specific subdirectory in each tablespace, such
+/// as `PG_15_202209061`.
 fn version_dir(pgdata: &Path) -> Option<String> {
     let major = fs::read_to_string(pgdata.join("PG_VERSION")).ok()?;
     let mut catalog = [0; 4];
@@ -227,20 +231,20 @@ fn version_dir(pgdata: &Path) -> Option<String> {
     Some(format!("PG_{}_{}", major.trim(), u32::from_ne_bytes(catalog)))
 }
 
-/// Bytes that `pgdata` has elsewhere, without what is in the directories `shared` with others. What
-/// cannot be read counts as nothing: it is for bounds only.
+/// Returns the size in bytes of the external directories of `pgdata`, except those in `shared`.
+/// Unreadable entries count as zero, since the result is used only for limits.
 pub fn bytes(pgdata: &Path, shared: &BTreeSet<PathBuf>) -> u64 {
     let own = of(pgdata).unwrap_or_default().into_iter().filter(|o| !shared.contains(&o.dir));
     own.flat_map(|o| contents(pgdata, &o).unwrap_or_default()).map(|path| tree_bytes(&path)).sum()
 }
 
-/// Bytes of WAL in `dir`, which others may use as well.
+/// Returns the size in bytes of the WAL in `dir`, ignoring unrelated files.
 pub fn wal_bytes(dir: &Path) -> u64 {
     let wal = Outlying { tablespace: None, dir: dir.to_owned() };
     contents(dir, &wal).unwrap_or_default().iter().map(|path| tree_bytes(path)).sum()
 }
 
-/// Bytes used below `path`, links not followed.
+/// Returns the disk usage below `path` in bytes, without following symlinks.
 pub fn tree_bytes(path: &Path) -> u64 {
     let mut total = 0;
     let mut todo = vec![path.to_owned()];
@@ -255,7 +259,7 @@ pub fn tree_bytes(path: &Path) -> u64 {
     total
 }
 
-/// Removes what `pgdata` has elsewhere, but nothing in the directories `shared` with others.
+/// Removes the external files of `pgdata`, except in the directories in `shared`.
 pub fn remove(pgdata: &Path, shared: &BTreeSet<PathBuf>, user: &OsUser) -> Result<(), Error> {
     for outlying in of(pgdata)? {
         if shared.contains(&outlying.dir) {
@@ -267,13 +271,13 @@ pub fn remove(pgdata: &Path, shared: &BTreeSet<PathBuf>, user: &OsUser) -> Resul
             }
             Ok::<_, Error>(())
         })?;
-        // The operator's own stay, empty.
+        // Directories that the operator created remain, empty.
         take_back(&outlying.dir, user);
     }
     Ok(())
 }
 
-/// Removes a file, or a directory with its content, if it is there. Links are not followed.
+/// Removes a file or a directory tree if it exists, without following symlinks.
 pub fn remove_any(path: &Path) -> Result<(), Error> {
     let removed = match fs::symlink_metadata(path) {
         Ok(meta) if meta.is_dir() => fs::remove_dir_all(path),
@@ -287,14 +291,14 @@ pub fn remove_any(path: &Path) -> Result<(), Error> {
     }
 }
 
-/// Moves the WAL of a stopped server: from behind its link into the data directory, where `to` is
-/// `None`, or from there to the empty directory `to`. At every moment `pg_wal` is whole.
+/// Moves a stopped server's WAL: from its external directory into the data directory if `to` is
+/// `None`, or otherwise to the empty directory `to`. `pg_wal` is complete at all times.
 pub fn move_wal(pgdata: &Path, to: Option<&Path>, user: &OsUser) -> Result<(), Error> {
     files::as_user(user, pgdata, || {
         let (place, twin) = (pgdata.join("pg_wal"), pgdata.join("pg_wal.quorate-tmp"));
         remove_any(&twin)?;
         let from = volume::follow(&place)?;
-        // Within the data directory all is its own.
+        // Inside the data directory, all of `pg_wal` belongs to this server.
         let outside = from != place;
         let wal = Outlying { tablespace: None, dir: from.clone() };
         let all = if outside { contents(pgdata, &wal)? } else { list(&from)? };
@@ -306,7 +310,7 @@ pub fn move_wal(pgdata: &Path, to: Option<&Path>, user: &OsUser) -> Result<(), E
             None => make(&twin).and_then(|()| copy_all(&all, &twin, user)),
         };
         if let Err(e) = copied {
-            // It holds room that others need.
+            // The partial copy wastes disk space.
             let _ = remove_any(&twin);
             return Err(e);
         }
@@ -315,7 +319,7 @@ pub fn move_wal(pgdata: &Path, to: Option<&Path>, user: &OsUser) -> Result<(), E
         nix::fcntl::renameat2(here, &twin, here, &place, flags)
             .map_err(|e| Error::new("replace", &place, e.into()))?;
         files::sync_dir(pgdata)?;
-        // What was there before: the link or the directory, and what the link led to.
+        // Remove the old symlink or directory, and the WAL that the symlink pointed to.
         remove_any(&twin)?;
         if outside {
             all.iter().try_for_each(|path| remove_any(path))?;
@@ -324,7 +328,7 @@ pub fn move_wal(pgdata: &Path, to: Option<&Path>, user: &OsUser) -> Result<(), E
     })
 }
 
-/// Copies regular files, and directories with theirs, durably.
+/// Durably copies regular files and directory trees.
 fn copy_all(paths: &[PathBuf], to: &Path, user: &OsUser) -> Result<(), Error> {
     for path in paths {
         let target = to.join(path.file_name().unwrap_or_default());
@@ -353,7 +357,7 @@ mod tests {
     const AT: WallMillis = WallMillis(0);
     const SEGMENT: &str = "000000010000000000000001";
 
-    /// A data directory whose `pg_wal` and one tablespace lie elsewhere.
+    /// Creates a data directory with an external `pg_wal` and one tablespace.
     fn scene(root: &Path, name: &str, wal: &Path, space: &Path) -> PathBuf {
         let pgdata = root.join(name);
         for dir in ["global", "pg_tblspc"] {
@@ -388,13 +392,13 @@ mod tests {
         let found = of(&old).unwrap();
         assert_eq!(found.iter().map(|o| &o.dir).collect::<Vec<_>>(), [&wal, &space]);
 
-        // The new one is beside it, on the same disk.
+        // The new directory is a sibling on the same disk.
         let (new_wal, new_space) =
             (provide(&wal, true, AT, &user).unwrap(), provide(&space, true, AT, &user).unwrap());
         assert_eq!(new_wal, root.join("disk/wal.quorate-19700101T000000Z"));
         let new = scene(&root, "new", &new_wal, &new_space);
         let shared: BTreeSet<_> = of(&new).unwrap().into_iter().map(|o| o.dir).collect();
-        // Another version's, and what we make below it, are not this data directory's.
+        // Another version's directory and our subdirectory do not belong to this data directory.
         fs::create_dir(space.join("PG_17_202406281")).unwrap();
         fs::create_dir(wal.join("quorate-19700101T000000Z")).unwrap();
         assert!(bytes(&old, &shared) > 0);

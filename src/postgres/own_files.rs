@@ -1,7 +1,8 @@
-//! Files of one machine that lie in the data directory: certificates, keys, settings made by hand.
+//! Preserves host-specific files in the data directory: certificates, keys and settings edited by
+//! hand.
 //!
-//! Owns that a copy and a rewind, which take every file of their source, leave a member its own. A
-//! file that only the source has comes along: the settings of the cluster may name it.
+//! A copy or a rewind takes every file from its source, so the member's own versions are restored
+//! afterward. A file that only the source has is kept, because the cluster's settings may name it.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,7 +13,7 @@ use crate::layout::{self, Layout};
 use crate::os_user::OsUser;
 use crate::outlying;
 
-/// Settings whose values are files of one machine.
+/// Settings that name host-specific files.
 const NAMED: [&str; 7] = [
     "ssl_cert_file",
     "ssl_key_file",
@@ -22,18 +23,19 @@ const NAMED: [&str; 7] = [
     "ssl_dh_params_file",
     "krb_server_keyfile",
 ];
-/// Where these settings can be.
+/// Configuration files that can contain those settings.
 const SETTINGS: [&str; 3] = ["postgresql.base.conf", "quorate.spec.conf", "postgresql.auto.conf"];
-/// Settings of one machine. They may be why PostgreSQL does not start.
+/// Host-specific configuration files. They may be why PostgreSQL fails to start.
 const BY_HAND: [&str; 3] =
     ["postgresql.auto.conf", "postgresql.base.conf", "postgresql.conf.edited"];
-/// How the names of certificates, keys and the like end.
+/// File name extensions of certificates, keys and similar files.
 const ENDINGS: [&str; 9] = ["crt", "key", "pem", "crl", "csr", "der", "p12", "pfx", "keytab"];
-/// How deep below the data directory they are looked for, and how large they may be.
+/// Maximum search depth below the data directory, and maximum file size.
 const DEPTH_MAX: usize = 3;
 const BYTES_MAX: u64 = 1 << 20;
 
-/// The machine's own files in `pgdata`, relative to it. With `by_hand` also its settings.
+/// Lists the host-specific files, relative to `pgdata`. With `by_hand`, includes the host's
+/// configuration files.
 pub fn list(pgdata: &Path, by_hand: bool) -> BTreeSet<PathBuf> {
     let mut found = BTreeSet::new();
     let mut take = |path: PathBuf| {
@@ -49,7 +51,7 @@ pub fn list(pgdata: &Path, by_hand: bool) -> BTreeSet<PathBuf> {
             let value = Path::new(&value);
             let within = value.strip_prefix(pgdata).unwrap_or(value);
             take(within.to_owned());
-            // A directory of revocation lists.
+            // `ssl_crl_dir` names a directory of revocation lists.
             for entry in fs::read_dir(pgdata.join(within)).into_iter().flatten().flatten() {
                 take(within.join(entry.file_name()));
             }
@@ -76,7 +78,7 @@ pub fn list(pgdata: &Path, by_hand: bool) -> BTreeSet<PathBuf> {
     found
 }
 
-/// The value of a line such as `ssl_key_file = 'server.key'  # of this machine`.
+/// Extracts the path from a line such as `ssl_key_file = 'server.key'  # of this machine`.
 fn named(line: &str) -> Option<String> {
     let (name, value) = line.split_once('=')?;
     if !NAMED.contains(&name.trim().to_ascii_lowercase().as_str()) {
@@ -90,12 +92,12 @@ fn named(line: &str) -> Option<String> {
     (!value.is_empty()).then(|| value.to_owned())
 }
 
-/// Copies the machine's own files in the data directory `from` over those in `to`, durably.
+/// Durably copies the host-specific files of the data directory `from` over those in `to`.
 pub fn carry(from: &Path, to: &Path, by_hand: bool, user: &OsUser) -> Result<(), Error> {
     copy(from, to, || list(from, by_hand), user)
 }
 
-/// Copies what [`keep`] has put into `kept` over what is in `to`, durably.
+/// Durably copies the files that [`keep`] saved in `kept` over those in `to`.
 pub fn give_back(kept: &Path, to: &Path, by_hand: bool, user: &OsUser) -> Result<(), Error> {
     let all = || {
         let (mut found, mut todo) = (BTreeSet::new(), vec![PathBuf::new()]);
@@ -114,7 +116,7 @@ pub fn give_back(kept: &Path, to: &Path, by_hand: bool, user: &OsUser) -> Result
     copy(kept, to, all, user)
 }
 
-/// All of it is PostgreSQL's user's, and happens with its rights.
+/// Copies files as the PostgreSQL OS user, who owns all of them.
 fn copy(
     from: &Path,
     to: &Path,
@@ -128,7 +130,7 @@ fn copy(
             let target = to.join(&path);
             let above = files::parent(&target);
             fs::create_dir_all(above).map_err(|e| Error::new("create", above, e))?;
-            // PostgreSQL takes a key only where nobody else may read it.
+            // PostgreSQL accepts a key file only if other users cannot read it.
             files::write_if_changed(&target, &content, 0o600, user)?;
             dirs.insert(above.to_owned());
         }
@@ -136,8 +138,8 @@ fn copy(
     })
 }
 
-/// Keeps the machine's own files in `at`, whole or not at all: what is in the data directory will not
-/// be theirs for a while. What is there already is from an attempt that did not end.
+/// Atomically saves the host-specific files in `at`, before the data directory is overwritten. If
+/// `at` exists, it is from an interrupted attempt and is left unchanged.
 pub fn keep(pgdata: &Path, at: &Path, user: &OsUser) -> Result<(), Error> {
     if files::exists(at)? {
         return Ok(());
@@ -151,8 +153,8 @@ pub fn keep(pgdata: &Path, at: &Path, user: &OsUser) -> Result<(), Error> {
     files::rename(&begun, at)
 }
 
-/// Copies the machine's own files into a new data directory: those that were kept when the old one
-/// began to be changed, else those that are in it.
+/// Copies the host-specific files into a new data directory: the saved ones if there are any, and
+/// otherwise those of the old data directory.
 pub fn bring(
     layout: &Layout,
     new: &Path,
@@ -168,7 +170,7 @@ pub fn bring(
     Ok(())
 }
 
-/// Removes what was kept, once the data directory has it.
+/// Removes the saved files once the data directory has them.
 pub fn forget(layout: &Layout) -> Result<(), Error> {
     outlying::remove_any(&layout.own_files())
 }

@@ -1,8 +1,9 @@
-//! Whether the server works: three questions, each with its own deadline.
+//! Health probes for the local server: an existing connection, a new connection and a write, each
+//! with its own timeout.
 //!
-//! Owns the questions and their outcomes; what follows from them is decided elsewhere. One alone
-//! does not tell: a stopped postmaster answers on old connections and not on new ones, a frozen
-//! file system answers SELECT on both and never commits.
+//! This module only reports the outcomes. No single probe is enough: a stopped postmaster still
+//! answers on existing connections but not on new ones, and with a frozen file system SELECT works
+//! on both but commits never finish.
 
 use std::time::Duration;
 
@@ -16,29 +17,27 @@ pub const PREFIX: &str = "quorate";
 /// Content of that message.
 pub const MESSAGE: &str = "probe";
 
-/// How a question was answered.
+/// The result of a probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// As it should be.
     Ok,
-    /// Not within the deadline.
     TimedOut,
     /// The server has no connection left for ordinary clients, but it is alive.
     TooManyConnections,
-    /// Refused, or the connection broke.
+    /// The server returned an error, or the connection broke.
     Refused(String),
-    /// No client is let in, for a reason that lies with this server.
+    /// All client logins fail for a reason local to this server.
     Barred(String),
 }
 
-/// Whether a session was refused for something of this server or its machine: a resource, a file, or
-/// damage (PostgreSQL manual, appendix A, classes 53, 58 and XX). What a trigger or a right says is in
-/// the data, and so on all members.
+/// Checks whether a SQLSTATE indicates a problem of this server or its host: resources, files or
+/// corruption (PostgreSQL manual, appendix A, classes 53, 58 and XX). Errors from triggers or
+/// privileges come from the data, and so affect all members.
 fn is_local(code: &str) -> bool {
     ["53", "58", "XX"].iter().any(|class| code.starts_with(class))
 }
 
-/// What to do about it.
+/// Returns a hint for a SQLSTATE, or an empty string.
 fn remedy(code: &str) -> &'static str {
     match code {
         "58P01" => {
@@ -52,7 +51,7 @@ fn remedy(code: &str) -> &'static str {
 impl From<Error> for Outcome {
     fn from(error: Error) -> Self {
         match error {
-            // It would not have been taken in time.
+            // With a full backlog, the connection would not have been accepted in time.
             Error::Deadline(_) | Error::QueueFull => Self::TimedOut,
             Error::TooManyConnections(_) => Self::TooManyConnections,
             other => Self::Refused(other.to_string()),
@@ -66,26 +65,27 @@ impl<T> From<Result<T, Error>> for Outcome {
     }
 }
 
-/// Asks on a connection that is open already; it is opened only where there is none. Returns how
-/// far the WAL is flushed; `None` on a standby.
+/// Probes an existing connection, opening one only if there is none. Returns the flush LSN, or
+/// `None` on a standby.
 pub async fn held(session: &mut Session, deadline: Duration) -> Result<Option<Lsn>, Error> {
     let sql = "SELECT CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_flush_lsn() END AS lsn";
     row(session, sql, deadline).await?.parse_optional("lsn")
 }
 
-/// The process that answers on this connection, by its number in PostgreSQL's PID namespace.
+/// Returns the PID of this connection's backend, in PostgreSQL's PID namespace.
 pub async fn backend(session: &mut Session, deadline: Duration) -> Result<i32, Error> {
     row(session, "SELECT pg_backend_pid() AS pid", deadline).await?.parse("pid")
 }
 
-/// The checkpointer, by its number in PostgreSQL's PID namespace.
+/// Returns the PID of the checkpointer, in PostgreSQL's PID namespace.
 pub async fn checkpointer(session: &mut Session, deadline: Duration) -> Result<i32, Error> {
     let sql = "SELECT pid FROM pg_stat_get_activity(NULL) WHERE backend_type = 'checkpointer'";
     row(session, sql, deadline).await?.parse("pid")
 }
 
-/// Whether a primary should have done a checkpoint long ago. One begins a `checkpoint_timeout`
-/// after the last, and is spread over at most as long (PostgreSQL manual, section 30.5).
+/// Checks whether a primary's checkpoint is long overdue. A checkpoint starts one
+/// `checkpoint_timeout` after the previous one, and is spread over at most that long (PostgreSQL
+/// manual, section 30.5).
 pub async fn checkpoint_overdue(session: &mut Session, deadline: Duration) -> Result<bool, Error> {
     let sql = "SELECT CASE WHEN pg_is_in_recovery() THEN false ELSE \
                clock_timestamp() - checkpoint_time > interval '1 min' \
@@ -100,14 +100,14 @@ async fn row(session: &mut Session, sql: &str, deadline: Duration) -> Result<Row
     rows.into_iter().next().ok_or_else(|| Error::Answer("a row".to_owned()))
 }
 
-/// Whether ordinary clients find no connection free, this one left out (PostgreSQL manual,
-/// `superuser_reserved_connections`; `reserved_connections` is there from 16 on).
+/// Query for whether ordinary clients have no connection slot left, not counting this connection
+/// (PostgreSQL manual, `superuser_reserved_connections`; `reserved_connections` exists since 16).
 const EXHAUSTED: &str = "SELECT count(*) - 1 >= current_setting('max_connections')::int \
      - current_setting('superuser_reserved_connections')::int \
      - coalesce(current_setting('reserved_connections', true)::int, 0) AS exhausted \
      FROM pg_stat_get_activity(NULL) WHERE backend_type = 'client backend'";
 
-/// Opens a connection as a client's would be, asks on it and closes it.
+/// Opens a new connection like a client's, runs a query and closes it.
 pub async fn fresh(target: &Target, deadline: Duration) -> Outcome {
     let ask = async {
         let connection = match Connection::open_as_client(target, deadline).await {
@@ -132,8 +132,8 @@ pub async fn fresh(target: &Target, deadline: Duration) -> Outcome {
     tokio::time::timeout(deadline, ask).await.unwrap_or(Outcome::TimedOut)
 }
 
-/// Commits a small record and has it flushed here; it waits for no standby. On a standby, which
-/// cannot write, it asks what was replayed.
+/// Commits a small record and flushes it locally, without waiting for standbys. On a standby,
+/// queries the replay LSN instead.
 pub async fn write(session: &mut Session, deadline: Duration) -> Outcome {
     // Transactional: a commit without a transaction id is not flushed.
     let sql = format!(

@@ -51,8 +51,9 @@ SELECT DISTINCT probin, current_setting('dynamic_library_path') AS path
 FROM pg_proc WHERE oid >= 16384 AND probin IS NOT NULL
  AND prolang = (SELECT oid FROM pg_language WHERE lanname = 'c') ORDER BY probin";
 
-/// The server's message, unless the error is a timeout, a conflict with recovery, a shortage of
-/// connections or memory, a dropped database, or about our own login.
+/// Returns the server's message for a persistent error. Returns `None` for a timeout, a recovery
+/// conflict, a shortage of connections or memory, a dropped database, or a failure of our own
+/// login.
 pub fn lasting_error(error: &Error) -> Option<&str> {
     const TRANSIENT: [&str; 8] = ["08", "28", "3D", "40", "532", "533", "55", "57"];
     match error {
@@ -127,14 +128,14 @@ fn is_older(version: &str, other: &str) -> bool {
 /// A library that functions of a database are defined in.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Library {
-    /// Its name in `pg_proc.probin`.
+    /// Library name from `pg_proc.probin`.
     pub name: String,
     /// The session's `dynamic_library_path`.
     search_path: String,
 }
 
 impl Library {
-    /// The file that PostgreSQL would load. Waits for the disk.
+    /// Returns the file that PostgreSQL would load. Blocks on disk I/O.
     pub fn file(&self, libdir: &Path, pgdata: &Path) -> Option<PathBuf> {
         let find = |name: &str| crate::libraries::find(name, &self.search_path, libdir, pgdata);
         // PostgreSQL 18 searches the path for "$libdir/name" as well.

@@ -1,7 +1,7 @@
-//! Questions to the server of another member, over TCP, as the user of `pg_rewind`.
+//! Queries to another member's server, over TCP, as the rewind user.
 //!
-//! Owns the connection and the questions. The user may read little, and change nothing. Each
-//! question opens a connection of its own: they are rare.
+//! That user can read little and change nothing. The queries are rare, so each opens its own
+//! connection.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -23,16 +23,15 @@ use crate::status::{self, SlotEntry};
 use crate::tls;
 use crate::wal::Segment;
 
-/// Where the server is, and as whom to log in.
+/// Address and login of another member's server.
 #[derive(Debug, Clone)]
 pub struct Remote {
-    /// Its host: a name or an IP address.
+    /// Host name or IP address.
     pub host: String,
-    /// Its port.
     pub port: u16,
-    /// The user of `pg_rewind`.
+    /// The rewind user.
     pub login: Login,
-    /// Whether it is asked only over an encrypted connection. Else it is where both sides can.
+    /// Whether TLS is required. Otherwise, it is used if both sides support it.
     pub encrypted: bool,
 }
 
@@ -45,7 +44,7 @@ pub struct RemoteSlot {
     pub lost: bool,
 }
 
-/// What `tokio_postgres` says where a server encrypts, and the greeting fails.
+/// The error text of `tokio_postgres` if the server offers TLS but the handshake fails.
 const TLS_FAILED: &str = "error performing TLS handshake";
 
 const PLACE: &str = "\
@@ -65,8 +64,8 @@ SELECT s.system_identifier AS system_id, pg_is_in_recovery() AS in_recovery,
 FROM pg_control_system() s LEFT JOIN pg_stat_get_wal_receiver() r ON true";
 
 impl Remote {
-    /// With the addresses of the host as they are known here: a resolver that is lost is no reason not
-    /// to reach it.
+    /// Builds the connection settings with the host's cached addresses, so that a DNS outage does
+    /// not make it unreachable.
     async fn config(&self, deadline: Duration) -> Config {
         let found = tokio::time::timeout(deadline, resolver::addresses(&self.host)).await;
         let mut config = config(&self.login);
@@ -90,7 +89,7 @@ impl Remote {
         let config = self.config(deadline).await;
         let left = || deadline.saturating_sub(begun.elapsed());
         match ask(&config, tls::client(), sql, left()).await {
-            // Its certificate, or its versions of TLS, may be none that we can use.
+            // We may not support the server's certificate or TLS versions.
             Err(Error::Lost(why)) if !self.encrypted && why.contains(TLS_FAILED) => {
                 ask(&config, NoTls, sql, left()).await
             }
@@ -98,13 +97,13 @@ impl Remote {
         }
     }
 
-    /// Asks where the server is, within `deadline`.
+    /// Queries the server's system identifier and WAL position.
     pub async fn place(&self, deadline: Duration) -> Result<Place, Error> {
         let row = one(self.ask(PLACE, deadline).await?)?;
         let flush: Option<Lsn> = row.parse_optional("flush")?;
         let timeline: Option<u32> = row.parse_optional("tli")?;
         Ok(Place {
-            // The server shows it as a signed number.
+            // PostgreSQL shows it as a signed number.
             system_id: SystemId(row.parse::<i64>("system_id")?.cast_unsigned()),
             writes: timeline
                 .zip(flush)
@@ -113,8 +112,8 @@ impl Remote {
         })
     }
 
-    /// Asks a standby what it follows, within `deadline`. Whoever it is that it streams from may be
-    /// hidden from our user, but not that there is somebody.
+    /// Queries a standby's role, epoch and streaming state. The upstream's identity may be hidden
+    /// from our user, but its existence is not.
     pub async fn standing(&self, deadline: Duration) -> Result<Standing, Error> {
         let row = one(self.ask(STANDING, deadline).await?)?;
         Ok(Standing {
@@ -127,7 +126,7 @@ impl Remote {
         })
     }
 
-    /// Asks for a physical slot, within `deadline`; `None` where there is none of that name.
+    /// Queries a physical slot. Returns `None` if it does not exist.
     pub async fn slot(&self, name: &str, deadline: Duration) -> Result<Option<RemoteSlot>, Error> {
         let sql = format!(
             "SELECT active, coalesce(wal_status = 'lost', false) AS lost \
@@ -140,18 +139,18 @@ impl Remote {
         rows.first().map(slot).transpose()
     }
 
-    /// Lists its slots, within `deadline`.
+    /// Lists the server's replication slots.
     pub async fn slot_entries(&self, deadline: Duration) -> Result<Vec<SlotEntry>, Error> {
         status::slot_entries(&self.ask(status::SLOT_ENTRIES, deadline).await?)
     }
 
-    /// How many bytes its data directory has, without WAL, and each tablespace elsewhere by its oid,
-    /// within `deadline`. Files that come and go meanwhile may be missing.
+    /// Returns the sizes in bytes of the data directory without WAL (key `None`) and of each
+    /// external tablespace (by OID). Files created or removed meanwhile may be missed.
     pub async fn data_bytes(
         &self,
         deadline: Duration,
     ) -> Result<BTreeMap<Option<u32>, u64>, Error> {
-        // A strict function gives no rows for a null: nothing is listed below a file.
+        // A strict function returns no rows for NULL, so nothing is listed below a regular file.
         const SQL: &str = "\
 WITH RECURSIVE tree(path, dir, size) AS (
  SELECT '.', true, 0::bigint
@@ -168,7 +167,7 @@ SELECT CASE WHEN split_part(path, '/', 2) = 'pg_tblspc' THEN split_part(path, '/
         rows.iter().map(size).collect()
     }
 
-    /// Its tablespaces that lie elsewhere, by oid, within `deadline`.
+    /// Returns the locations of the external tablespaces, by OID.
     pub async fn tablespaces(&self, deadline: Duration) -> Result<BTreeMap<u32, PathBuf>, Error> {
         const SQL: &str = "SELECT oid, pg_tablespace_location(oid) AS dir FROM pg_tablespace \
                            WHERE pg_tablespace_location(oid) LIKE '/%'";
@@ -177,8 +176,7 @@ SELECT CASE WHEN split_part(path, '/', 2) = 'pg_tblspc' THEN split_part(path, '/
         rows.iter().map(space).collect()
     }
 
-    /// Whether the server still has the WAL segment that holds the byte at `lsn`, of whatever
-    /// timeline, within `deadline`.
+    /// Checks whether the server still has the WAL segment that contains `lsn`, on any timeline.
     pub async fn has_wal(
         &self,
         lsn: Lsn,
@@ -187,7 +185,7 @@ SELECT CASE WHEN split_part(path, '/', 2) = 'pg_tblspc' THEN split_part(path, '/
     ) -> Result<bool, Error> {
         let name = Segment::of(Timeline(0), lsn, segment_bytes).file_name(segment_bytes);
         let number = name.get(8..).unwrap_or_default();
-        // With these arguments: the shorter form of the function is not granted to the user.
+        // Pass all arguments: the short form of the function is not granted to the user.
         let sql = format!(
             "SELECT count(*) AS n FROM pg_ls_dir('pg_wal', true, false) AS f(name) \
              WHERE length(name) = 24 AND substr(name, 9) = {}",
@@ -224,8 +222,7 @@ where
     }
 }
 
-/// Tries on the server of this machine whether another member would be let in with this login, and
-/// get an answer.
+/// Tests on the local server whether another member could log in with this login and run a query.
 pub async fn try_login(target: &Target, login: &Login, deadline: Duration) -> Result<(), Error> {
     let mut config = config(login);
     config.host_path(&target.socket_dir).port(target.port);

@@ -1,9 +1,10 @@
-//! Whether a standby that does not come to rest gets on with its replay.
+//! Detects whether WAL replay is making progress on a standby whose replay LSN is not moving.
 //!
-//! Owns the judgement. One record can take minutes: the copy or the end of a database, a commit that
-//! drops thousands of tables. The position stands still meanwhile, and a server that is killed then
-//! begins anew. So the startup process itself is looked at: whether it runs, or waits for a disk that
-//! works. What it waits for otherwise, such as a lock, wakes it up in between for nothing.
+//! One record can take minutes: creating or dropping a database, or a commit that drops thousands
+//! of tables. The LSN does not move meanwhile, and killing the server would restart the work. We
+//! therefore sample the startup process and check whether it is running, or waiting for a disk that
+//! is completing writes. Other waits, such as for a lock, wake it periodically without any
+//! progress.
 
 use std::io;
 use std::time::Duration;
@@ -11,17 +12,17 @@ use std::time::Duration;
 use crate::activity::{self, Device, Process};
 use crate::status::StandbyStatus;
 
-/// What is seen of the startup process at one time.
+/// A sample of the startup process and its disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sight {
-    /// The process; `None` where it is gone.
+    /// `None` if the process has exited.
     pub process: Option<Process>,
-    /// How many writes the disk has finished, where that can be told.
+    /// Number of writes that the disk has completed, if available.
     pub disk_writes: Option<u64>,
 }
 
 impl Sight {
-    /// Whether something was done between this look and a later one.
+    /// Checks whether there was progress between this sample and a later one.
     pub fn gets_on(&self, later: &Sight) -> bool {
         let (Some(before), Some(after)) = (self.process, later.process) else { return false };
         let disk_works = self.disk_writes.is_some() && self.disk_writes != later.disk_writes;
@@ -32,11 +33,11 @@ impl Sight {
     }
 }
 
-/// Looks twice, `pause` apart, whether the startup process gets on: by `status`, which the server has
-/// just shown, and by what the kernel says of the child of `postmaster`.
+/// Checks whether the startup process is making progress. Uses the wait event in the freshly read
+/// `status`, and two kernel samples of that child of `postmaster`, taken `pause` apart.
 ///
 /// # Errors
-/// The kernel does not tell us.
+/// The process information cannot be read from `/proc`.
 pub async fn gets_on(
     status: &StandbyStatus,
     postmaster: i32,
@@ -50,7 +51,7 @@ pub async fn gets_on(
     Ok(before.gets_on(&look(postmaster, startup, disk)?))
 }
 
-/// `startup` is its number in the innermost PID namespace.
+/// Samples the startup process. `startup` is its PID in the innermost PID namespace.
 fn look(postmaster: i32, startup: i32, disk: Option<Device>) -> io::Result<Sight> {
     let mut process = None;
     for child in activity::children(postmaster)? {
@@ -73,7 +74,7 @@ mod tests {
         for (before, after, alive) in [
             (sight('S', 5, None), sight('S', 6, None), true),
             (sight('R', 5, None), sight('R', 5, None), true),
-            // It waits for one slow write, and the disk finishes others.
+            // The process waits for one slow write while the disk completes others.
             (sight('D', 5, Some(1)), sight('D', 5, Some(2)), true),
             (sight('D', 5, Some(1)), sight('D', 5, Some(1)), false),
             (sight('D', 5, None), sight('D', 5, None), false),

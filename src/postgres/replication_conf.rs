@@ -34,7 +34,8 @@ fn reads_data_directory_only(layout: &Layout) -> Result<bool, Error> {
     Ok(command.ends_with('\n') && !command.contains(&*config_file(layout).to_string_lossy()))
 }
 
-/// The files with their contents. Only a standby reads the identity, so a seal or a promotion does not wait for those writes.
+/// Renders the files. Only a standby reads the identity, so a seal or a promotion does not wait for
+/// those writes.
 fn render(
     layout: &Layout,
     settings: &conf::Settings,

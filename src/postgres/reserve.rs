@@ -1,9 +1,9 @@
-//! Writing small files on a full disk.
+//! Writes small files even when the disk is full.
 //!
-//! Owns two ways. A file that must always be writable has a *twin*: the new content is written into
-//! the twin, whose blocks are there already, and the two change their names. A directory in which
-//! files are replaced has a *reserve*: a file that is removed when there is no room for the new
-//! one, and made again once there is.
+//! There are two mechanisms. A file that must always be writable has a preallocated *spare*: new
+//! content is written to the spare, and the two files swap names. A directory in which files are
+//! replaced has a *reserve*: a filler file that is removed when there is no space for the new file,
+//! and recreated once there is.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -15,22 +15,23 @@ use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use crate::files::{self, Error};
 use crate::os_user::OsUser;
 
-/// Name of the reserve of a directory.
+/// File name of a directory's reserve.
 const RESERVE: &str = "quorate.reserve";
-/// Enough for every file of ours that is replaced there.
+/// Size of the reserve. Enough for any of our files that is replaced in that directory.
 const RESERVE_BYTES: usize = 64 << 10;
-/// Least size of a file with a twin, so that its blocks are there for all that it may ever hold.
+/// Minimum size of a file with a spare, so that blocks are allocated for any content it may ever
+/// hold.
 const TWIN_BYTES_MIN: usize = 16 << 10;
 
-/// Removes the reserve of `dir`; whether there was one. Its room can be written to then.
+/// Removes the reserve of `dir` to free its space. Returns whether there was one.
 pub(super) fn spend(dir: &Path) -> bool {
     fs::remove_file(dir.join(RESERVE)).is_ok()
 }
 
-/// Makes the reserve of `dir` where there is none.
+/// Creates the reserve of `dir` if it is missing.
 ///
 /// # Errors
-/// There is no room for it, or the directory is not usable.
+/// There is not enough disk space, or the directory is unusable.
 pub fn keep(dir: &Path, user: &OsUser) -> Result<(), Error> {
     let path = dir.join(RESERVE);
     if files::exists(&path)? {
@@ -39,26 +40,26 @@ pub fn keep(dir: &Path, user: &OsUser) -> Result<(), Error> {
     files::write_atomic(&path, &vec![0; RESERVE_BYTES], 0o600, user)
 }
 
-/// Where the twin of `path` is.
+/// Returns the path of the spare for `path`.
 fn twin(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".twin");
     PathBuf::from(name)
 }
 
-/// Replaces the content of `path`, for its owner alone. A reader sees the old content or the new
-/// one, also after a crash where `sync` asks for that. The content is filled up with line ends,
-/// which a reader of JSON does not see. Needs no room on the disk from the second time on, as long
-/// as the content stays below 16 KiB. For a directory that nobody else may write to.
+/// Atomically replaces the content of `path`, with mode 0600. Readers see the old or the new
+/// content, even after a crash if `sync` is set. The content is padded with newlines, which a JSON
+/// parser ignores. After the first call, it needs no free disk space as long as the content stays
+/// below 16 KiB. Use it only in a directory that no other user can write to.
 ///
 /// # Errors
-/// The file system refuses it. The old content is there then.
+/// A file operation fails. The old content remains.
 pub fn write_twin(path: &Path, content: &[u8], sync: bool, user: &OsUser) -> Result<(), Error> {
     let twin = twin(path);
     let mut filled = content.to_vec();
     filled.resize(content.len().max(TWIN_BYTES_MIN), b'\n');
     let write = |to: &Path| -> io::Result<()> {
-        // No truncation: the blocks that are there are written anew.
+        // Do not truncate: overwrite the blocks that are already allocated.
         let mut file = OpenOptions::new()
             .write(true)
             .create(true)
@@ -79,12 +80,12 @@ pub fn write_twin(path: &Path, content: &[u8], sync: bool, user: &OsUser) -> Res
     match renameat2(AT_FDCWD, &twin, AT_FDCWD, path, flags) {
         Ok(()) => {}
         Err(nix::errno::Errno::ENOENT) => {
-            // The first time. The next one finds a twin of full size.
+            // First write. Also create a full-size spare for the next one.
             fs::rename(&twin, path).map_err(|e| Error::new("rename to", path, e))?;
-            // Without room for it there is none: the next write needs room.
+            // If there is no space for the spare, the next write will need free space.
             let _ = write(&twin);
         }
-        // A file system that cannot exchange names.
+        // The file system does not support `RENAME_EXCHANGE`.
         Err(nix::errno::Errno::EINVAL | nix::errno::Errno::ENOSYS) => {
             fs::rename(&twin, path).map_err(|e| Error::new("rename to", path, e))?;
             let _ = write(&twin);
@@ -110,13 +111,13 @@ mod tests {
             assert_eq!(fs::metadata(&path).unwrap().len(), TWIN_BYTES_MIN as u64);
             assert_eq!(fs::metadata(twin(&path)).unwrap().len(), TWIN_BYTES_MIN as u64);
         }
-        // A longer one, and a short one after it.
+        // Longer content, then short content.
         let long = "x".repeat(3 * TWIN_BYTES_MIN);
         write_twin(&path, long.as_bytes(), true, &user).unwrap();
         assert_eq!(read(), long);
         write_twin(&path, b"y", true, &user).unwrap();
         assert_eq!(read(), "y");
-        // A twin that somebody removed is made again.
+        // A removed spare is recreated.
         fs::remove_file(twin(&path)).unwrap();
         write_twin(&path, b"z", true, &user).unwrap();
         assert_eq!(read(), "z");

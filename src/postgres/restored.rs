@@ -1,8 +1,8 @@
-//! Data that was restored beside a data directory, and the exchange of both.
+//! Swaps a data directory with data that was restored next to it.
 //!
-//! Owns that the exchange can be undone, and that it is finished or undone after an end of the process in
-//! its middle. `<pgdata>.restored` is worth nothing before it has its mark. The data that it replaces is
-//! kept aside under a name that says by which operation.
+//! The swap is reversible, and can be completed or undone after a crash in the middle.
+//! `<pgdata>.restored` is valid only once it has its marker file. The replaced data is set aside
+//! under a name that includes the operation ID.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,31 +15,31 @@ use crate::os_user::OsUser;
 use crate::outlying::{self, Outlying};
 use crate::{files, own_files};
 
-/// A file in restored data that is whole. Once that is in its place it has the number of the operation.
+/// Marker file of a complete restore. Once the data is installed, it contains the operation ID.
 const MARK: &str = "quorate.restored";
 
-/// Directories outside of a data directory that are parts of it.
+/// The external WAL and tablespace directories for restored data.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Elsewhere {
-    /// That of its WAL, if it is one.
+    /// WAL directory, if it is external.
     pub wal: Option<PathBuf>,
-    /// Those of tablespaces, by their numbers.
+    /// Tablespace directories, by OID.
     pub tablespaces: BTreeMap<u32, PathBuf>,
 }
 
-/// Why the data that was there is kept aside.
+/// Returns the reason recorded when the old data is set aside.
 fn reason(operation: u64) -> String {
     format!("before_restore_{operation}")
 }
 
 impl Layout {
-    /// Where data is restored.
+    /// Returns the directory into which data is restored.
     pub fn restored_dir(&self) -> PathBuf {
         self.beside(".restored")
     }
 
-    /// Directories of its own for what of restored data is to lie elsewhere: those that an earlier attempt
-    /// has, else new ones on the disks where the old data has them. `theirs` are its tablespaces.
+    /// Allocates external directories for the restored data. Reuses those of an earlier attempt, or
+    /// creates new ones on the disks that the old data uses. `theirs` are the backup's tablespaces.
     pub fn provide_for_restored(
         &self,
         theirs: &BTreeMap<u32, PathBuf>,
@@ -66,26 +66,26 @@ impl Layout {
         Ok(elsewhere)
     }
 
-    /// Notes, durably, that the restored data is whole and can be started.
+    /// Durably marks the restored data as complete and ready to start.
     pub fn finish_restored(&self, user: &OsUser) -> Result<(), Error> {
         Ok(files::write_atomic(&self.restored_dir().join(MARK), b"", 0o600, user)?)
     }
 
-    /// Whether restored data is there, and whole.
+    /// Checks whether complete restored data exists.
     pub fn has_restored(&self) -> Result<bool, Error> {
         let dir = self.restored_dir();
-        // A restore that begins anew removes the control file first.
+        // A restarted restore removes `pg_control` first.
         Ok(files::exists(&dir.join(MARK))? && files::exists(&dir.join("global/pg_control"))?)
     }
 
-    /// Whether what is in the data directory was restored for this operation.
+    /// Checks whether the data directory holds the data restored by this operation.
     fn is_restored_for(&self, operation: u64) -> Result<bool, Error> {
         let mark = files::read_if_exists(&self.pgdata.join(MARK))?;
         Ok(mark.is_some_and(|mark| mark == operation.to_string().as_bytes()))
     }
 
-    /// Puts the restored data into its place, and what was there aside. The server there must be stopped,
-    /// proven. Called again it goes on. Returns whether there is such data.
+    /// Installs the restored data and sets the old data aside. The server must be proven stopped.
+    /// Calling it again resumes an interrupted swap. Returns whether restored data exists.
     pub fn place_restored(
         &self,
         operation: u64,
@@ -100,23 +100,23 @@ impl Layout {
         own_files::bring(self, &new, true, user)?;
         self.keep_aside(at, &reason(operation))?;
         files::rename(&new, &self.pgdata)?;
-        // Whatever was unfinished before is aside now.
+        // Any earlier incomplete data directory has now been set aside.
         self.clear_incomplete()?;
         own_files::forget(self)?;
         Ok(true)
     }
 
-    /// Puts the data back that was there before this operation, and the restored data aside. Called again
-    /// it goes on. Returns whether that data is there.
+    /// Reinstates the data from before this operation and sets the restored data aside. Calling it
+    /// again resumes an interrupted swap. Returns whether the old data is in place.
     pub fn take_back(&self, operation: u64, at: WallMillis) -> Result<bool, Error> {
         let reason = reason(operation);
         let kept = self.list_aside_names()?.into_iter().find(|aside| aside.reason == reason);
         let Some(kept) = kept else {
-            // It never went, or is back. Else somebody has removed it.
+            // The old data was never moved, is already back, or was removed.
             return Ok(!self.is_restored_for(operation)?);
         };
         self.keep_aside(at, "restored")?;
-        // An empty directory is nothing to keep, and in the way.
+        // An empty directory is not set aside, but is in the way.
         match std::fs::remove_dir(&self.pgdata) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => {
                 return Err(files::Error::new("remove", &self.pgdata, e).into());
@@ -155,7 +155,7 @@ mod tests {
 
         layout.finish_restored(&user).unwrap();
         assert!(layout.has_restored().unwrap());
-        // The machine loses its power between the two renames.
+        // Power fails between the two renames.
         layout.keep_aside(WallMillis(0), &reason(7)).unwrap();
         assert!(back() && is() == "own" && layout.has_restored().unwrap());
         assert!(place() && is() == "restored" && !layout.has_restored().unwrap());
@@ -167,7 +167,7 @@ mod tests {
         let aside = layout.list_aside_names().unwrap();
         assert_eq!(aside.iter().map(|a| a.reason.as_str()).collect::<Vec<_>>(), ["restored"]);
 
-        // Somebody has removed what was kept.
+        // The set-aside data has been removed.
         fs::rename(&aside[0].path, layout.restored_dir()).unwrap();
         assert!(place());
         fs::remove_dir_all(&layout.list_aside_names().unwrap()[0].path).unwrap();

@@ -1,15 +1,15 @@
-//! Turning a diverged data directory back (PostgreSQL manual, "pg_rewind").
+//! Rewinds a diverged data directory with `pg_rewind` (PostgreSQL manual, "pg_rewind").
 //!
-//! Owns the order of things: look, crash recovery, save the WAL that only this member has, mark
-//! the directory, rewind, unmark. A directory whose rewind was interrupted looks startable and is
-//! not: it stays marked, and has to be copied anew.
+//! The steps are: inspect, run crash recovery, save the WAL that only this member has, mark the
+//! directory as incomplete, rewind, and clear the marker. An interrupted rewind leaves a directory
+//! that looks startable but is not. It stays marked and must be re-cloned.
 //!
-//! Whatever ends before `pg_rewind` has begun to write leaves a directory that can be rewound later:
-//! its source may be back in a moment.
+//! A failure before `pg_rewind` starts writing leaves a directory that can be rewound later, since
+//! the source may be back soon.
 //!
-//! The source must be a primary that has done a checkpoint since its promotion. Before that its
-//! control file names the old timeline, and `pg_rewind` says "no rewind required", does nothing and
-//! ends with status 0. So whether a member has diverged is for the caller to know, by lineage.
+//! The source must be a primary that has completed a checkpoint since its promotion. Until then,
+//! its `pg_control` names the old timeline, and `pg_rewind` prints "no rewind required", does
+//! nothing and exits with status 0. The caller must therefore detect divergence from the lineage.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -27,75 +27,70 @@ use crate::start::{self, Signal};
 use crate::wal::Segment;
 use crate::{files, history, own_files};
 
-/// Why nothing more is done.
+/// Reason reported for a canceled rewind.
 const NOT_ASKED: &str = "it is not asked for any more";
 
-/// What went wrong around a rewind. A rewind that PostgreSQL refuses is an [`Outcome`].
+/// Errors from the steps around a rewind. A failure reported by PostgreSQL is an [`Outcome`]
+/// instead.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The program could not be run, or not to its end. The directory stays marked.
+    /// The program could not be run to completion. The directory stays marked as incomplete.
     #[error(transparent)]
     Run(#[from] os_user::Error),
-    /// The control file is not readable.
+    /// `pg_control` cannot be read.
     #[error(transparent)]
     Control(#[from] controldata::Error),
-    /// Something with the places.
     #[error(transparent)]
     Layout(#[from] layout::Error),
-    /// Something with the files of the directory.
+    /// The directory's signal files could not be updated.
     #[error(transparent)]
     Start(#[from] start::Error),
-    /// A file operation failed.
     #[error(transparent)]
     File(#[from] files::Error),
 }
 
-/// What a rewind is to do.
+/// Parameters of a rewind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Job {
-    /// The primary. Its database is `postgres`.
+    /// The primary. The connection uses the database `postgres`.
     pub source: Source,
     /// The cluster's system identifier.
     pub expected: SystemId,
-    /// Where this member left the lineage, if that is known: WAL from there on exists nowhere
-    /// else and is saved, beside what was never archived.
+    /// LSN at which this member diverged from the lineage, if known. WAL from there on exists
+    /// nowhere else, so it is saved along with any unarchived WAL.
     pub diverged_at: Option<Lsn>,
-    /// The timelines of the primary's log, its own the last. WAL of others, and histories of later
-    /// ones, are gone after the rewind: their numbers can be those of epochs to come.
+    /// The timelines in the primary's history, ending with its current one. The rewind removes WAL
+    /// of other timelines and history files of later ones, because future epochs may use those IDs.
     pub lineage: BTreeSet<Timeline>,
-    /// Whether the data counts for nothing as it is: then its own crash recovery takes nothing away.
+    /// Whether the data is unusable as it is, so that its own crash recovery loses nothing.
     pub foreign: bool,
-    /// How long crash recovery and the rewind may take, each.
+    /// Timeout for crash recovery and for the rewind, each.
     pub deadline: Duration,
-    /// The time, for the name of the saved WAL.
+    /// Timestamp for the name of the saved WAL directory.
     pub at: WallMillis,
 }
 
-/// How a rewind ended.
+/// The result of a rewind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// The directory is the source's as it was at a checkpoint before the divergence. All
-    /// settings have to be written anew and slots be made again.
+    /// The directory matches the source as of a checkpoint before the divergence. All settings must
+    /// be rewritten and slots recreated.
     Rewound {
-        /// Where the two parted.
+        /// LSN of the divergence.
         diverged_at: Lsn,
-        /// On which timeline.
+        /// Timeline of the divergence.
         timeline: Timeline,
-        /// Where the WAL was saved, if there was any.
+        /// Directory of the saved WAL, if there was any.
         saved: Option<PathBuf>,
     },
     /// `pg_rewind` saw no divergence and changed nothing.
     NotRequired,
-    /// It was not begun, and can be at another time.
-    NotBegun {
-        /// Why.
-        reason: String,
-    },
-    /// It cannot be done.
+    /// The rewind did not start and can be retried.
+    NotBegun { reason: String },
+    /// The rewind failed or is impossible.
     Failed {
-        /// Why.
         reason: String,
-        /// Whether the directory was changed, so that it is not what it was. It is marked then.
+        /// Whether the directory was modified. If so, it stays marked as incomplete.
         touched: bool,
     },
 }
@@ -112,17 +107,17 @@ pub async fn rewind(
     rewind_until(binaries, user, layout, job, stop).await
 }
 
-/// A rewind that only has to be done: nothing of the data was changed for it.
+/// A prepared rewind. The data has not been changed yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ready {
     clean: bool,
     segment_bytes: u64,
-    /// Where WAL was saved, if that could be done yet and there was any.
+    /// Directory of the saved WAL, if it could already be saved and there was any.
     saved: Option<PathBuf>,
 }
 
-/// The same, but what runs is ended once the sender of `stop` is dropped. So it is known how far it
-/// was: a future that is dropped midway could not tell.
+/// Like `rewind`, but kills the running program when the sender of `stop` is dropped. Unlike
+/// dropping the future, this still reports how far it got.
 pub async fn rewind_until(
     binaries: &Binaries,
     user: &OsUser,
@@ -136,8 +131,8 @@ pub async fn rewind_until(
     }
 }
 
-/// Finds out whether it can be done, and saves the WAL that only this member has, which can take long.
-/// Changes nothing of the data. `Err` within `Ok` says why it cannot be done.
+/// Checks whether a rewind is possible, and saves the WAL that only this member has, which can be
+/// slow. Does not change the data. The inner `Err` is the reason why a rewind is impossible.
 pub async fn prepare(
     binaries: &Binaries,
     user: &OsUser,
@@ -161,7 +156,7 @@ pub async fn prepare(
     Ok(Ok(Ready { clean, segment_bytes, saved }))
 }
 
-/// Does what was prepared.
+/// Runs a prepared rewind.
 pub async fn turn(
     binaries: &Binaries,
     user: &OsUser,
@@ -176,7 +171,7 @@ pub async fn turn(
     }
     let mut saved = saved;
     if !clean {
-        // From here on it is not what it was, also where the rewind is not begun.
+        // Crash recovery modifies the directory, even if the rewind never starts.
         let why = "crash recovery before pg_rewind was running";
         if let Err(e) = layout.mark_incomplete(why, user) {
             return not_begun(layout, &e);
@@ -213,7 +208,7 @@ pub async fn turn(
         .run_until(over(&stop))
         .await?;
     let outcome = match judge(&output, saved) {
-        // Its own recovery wrote a checkpoint of its own: it is not what it was before.
+        // Crash recovery wrote its own checkpoint, so the directory has been modified.
         Outcome::Failed { reason, touched } => {
             Outcome::Failed { reason, touched: touched || (!clean && !job.foreign) }
         }
@@ -231,13 +226,13 @@ pub async fn turn(
     Ok(outcome)
 }
 
-/// It could not even be marked: for want of room, or the disk fails.
+/// Handles a failure to mark the directory, because the disk is full or failing.
 fn not_begun(layout: &Layout, why: &impl std::fmt::Display) -> Result<Outcome, Error> {
     layout.clear_incomplete()?;
     Ok(Outcome::NotBegun { reason: why.to_string() })
 }
 
-/// Ends once nobody asks for the rewind any more.
+/// Completes when the rewind is canceled.
 async fn over(stop: &watch::Receiver<()>) {
     let mut stop = stop.clone();
     while stop.changed().await.is_ok() {}
@@ -251,14 +246,14 @@ fn refused(reason: String) -> Outcome {
     Outcome::Failed { reason, touched: false }
 }
 
-/// What rules a rewind out before anything is touched.
+/// Returns the reason, if any, that rules out a rewind before anything is modified.
 fn impossible(layout: &Layout, control: &ControlData, job: &Job) -> Result<Option<String>, Error> {
     let label = files::exists(&layout.pgdata.join("backup_label"))?;
     Ok(if control.system_id != job.expected {
         let (found, expected) = (control.system_id, job.expected);
         Some(format!("the system identifier is {found}, but this cluster's is {expected}"))
     } else if label || control.backup_end_required {
-        // Crash recovery without the label would begin at the wrong place.
+        // Without the label, crash recovery would start at the wrong LSN.
         Some("the directory is a copy that has not replayed to the end of its backup".into())
     } else if !control.can_rewind() {
         Some("neither page checksums nor wal_log_hints are on".into())
@@ -267,7 +262,8 @@ fn impossible(layout: &Layout, control: &ControlData, job: &Job) -> Result<Optio
     })
 }
 
-/// Lets PostgreSQL replay its own WAL to the end and stop cleanly, in single-user mode.
+/// Runs crash recovery in single-user mode: PostgreSQL replays its WAL to the end and shuts down
+/// cleanly.
 async fn crash_recovery(
     binaries: &Binaries,
     user: &OsUser,
@@ -279,7 +275,7 @@ async fn crash_recovery(
     Ok(Command::new(&program, user, deadline)
         .arg("--single")
         .args(start::place_arguments(layout))
-        // What it says must come to us, and nothing may be waited for or archived.
+        // Log to our stderr pipe, wait for no standby, and archive nothing.
         .args(["-c", "logging_collector=off", "-c", "log_destination=stderr"])
         .args(["-c", "synchronous_standby_names=", "-c", "archive_mode=off"])
         .arg("template1")
@@ -287,7 +283,7 @@ async fn crash_recovery(
         .await?)
 }
 
-/// How PostgreSQL and its programs begin what ended them. `fatal:` is that of PostgreSQL 14.
+/// Prefixes of fatal messages from PostgreSQL and its programs. PostgreSQL 14 uses `fatal:`.
 const LEVELS: [&str; 4] = ["FATAL:", "PANIC:", "error:", "fatal:"];
 
 fn last_line(text: &str) -> String {
@@ -295,7 +291,7 @@ fn last_line(text: &str) -> String {
     line.or(text.lines().last()).unwrap_or("no message").trim().chars().take(500).collect()
 }
 
-/// Reads the outcome out of what `pg_rewind` printed.
+/// Derives the outcome from the output of `pg_rewind`.
 fn judge(output: &Output, saved: Option<PathBuf>) -> Outcome {
     let text = format!("{}\n{}", output.stdout, output.stderr);
     // Printed just before the first change.
@@ -324,9 +320,9 @@ pub fn parse_divergence(text: &str) -> Option<(Lsn, Timeline)> {
     Some((lsn.parse().ok()?, Timeline(timeline.trim().parse().ok()?)))
 }
 
-/// Copies the WAL that only this member has: segments that were never archived, and those from
-/// the divergence on. They are copied and not linked, since PostgreSQL re-uses segment files.
-/// Returns where they are; once nobody asks for the rewind any more, it ends.
+/// Saves the WAL that only this member has: unarchived segments, and those from the divergence on.
+/// They are copied rather than hard-linked, because PostgreSQL recycles segment files. Returns
+/// their directory, and stops early if canceled.
 fn save_wal(
     layout: &Layout,
     user: &OsUser,
@@ -355,7 +351,7 @@ fn save_wal(
     files::ensure_dir(&to, 0o700, user)?;
     for (path, name) in wanted {
         if is_over(stop) {
-            // Nothing else is done then, either.
+            // Cancellation also skips the remaining steps.
             return Ok(None);
         }
         files::copy_file(&path, &to.join(name), user)?;
@@ -364,10 +360,10 @@ fn save_wal(
     Ok(Some(to))
 }
 
-/// Takes away what a promotion has left that is no part of the primary's log: segments of foreign
-/// timelines, and histories of timelines later than its own. Whatever number such a timeline has, a
-/// later epoch may get it: its promotion would find the number taken, or a standby would take old
-/// WAL for that of the epoch.
+/// Removes leftovers of a promotion that are not in the primary's history: segments of other
+/// timelines, and history files of later timelines. A future epoch may get such a timeline's ID.
+/// Its promotion would then find the ID taken, or a standby would mistake the old WAL for that
+/// epoch's.
 fn remove_foreign(
     layout: &Layout,
     lineage: &BTreeSet<Timeline>,
@@ -458,7 +454,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let layout = layout(root.path());
         let wal = layout.wal_dir();
-        // An old one that was archived, an old one that was not, two from the divergence on.
+        // One archived old segment, one unarchived old segment, and two from the divergence on.
         let segment = |n: u32| format!("0000000200000000000000{n:02X}");
         for n in [1, 2, 5, 6] {
             std::fs::write(wal.join(segment(n)), format!("segment {n}")).unwrap();

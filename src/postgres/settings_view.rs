@@ -1,69 +1,66 @@
-//! What a running server says of its settings: those that wait for a restart, what it did not take
-//! of its files, and which there are at all.
+//! Queries a running server's settings: pending restarts, errors in configuration files, and the
+//! catalog of all settings.
 //!
-//! Owns the questions. Functions are asked and not the views over them: the views join catalogs
-//! that a standby can have locked while it replays.
+//! The queries call functions rather than the views over them, because the views join catalogs that
+//! WAL replay may have locked on a standby.
 
 use quorate_domain::libraries::names;
 
 use crate::connect::{Error, Row};
 use crate::sql::Session;
 
-/// Most errors that are read.
+/// Maximum number of errors read per query.
 const ERRORS_MAX: usize = 50;
 
-/// A setting that waits for a restart.
+/// A setting whose change needs a restart.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pending {
-    /// Its name.
     pub name: String,
-    /// The value that the server runs with.
+    /// The active value.
     pub running: String,
-    /// The value in the files.
+    /// The value in the configuration files.
     pub wanted: String,
-    /// Whether it is that of `ALTER SYSTEM`.
+    /// Whether the new value comes from `ALTER SYSTEM`.
     pub by_system: bool,
 }
 
-/// What the server runs with.
+/// The active settings of a running server.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct View {
-    /// Settings that wait for a restart.
     pub pending: Vec<Pending>,
     /// Libraries of `shared_preload_libraries`.
     pub preloaded: Vec<String>,
     /// `dynamic_library_path`.
     pub library_path: String,
-    /// Whether it encrypts connections.
+    /// Whether `ssl` is on.
     pub encrypts: bool,
 }
 
-/// Something in the files that the server does not take.
+/// An error in a configuration file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileError {
-    /// The setting; `hba` or `ident` for the rules of access; empty for the file as a whole.
+    /// The setting's name; `hba` or `ident` for an access rule; empty for the file as a whole.
     pub setting: String,
-    /// What it says.
+    /// PostgreSQL's error message.
     pub error: String,
 }
 
 impl FileError {
-    /// Both in one line.
+    /// Formats the setting and the error as one line.
     pub fn text(&self) -> String {
         format!("{}: {}", self.setting, self.error)
     }
 
-    /// Whether the server takes what it names all the same: a rule of access that can never match,
-    /// since TLS or GSSAPI is off or not built in.
+    /// Whether the server loads the file anyway. That applies to an access rule that can never
+    /// match because TLS or GSSAPI is off or not compiled in.
     pub fn is_warning(&self) -> bool {
         self.setting == "hba" && self.error.contains("record cannot match because")
     }
 }
 
-/// One setting of the catalogue, as PostgreSQL has it.
+/// The definition of a setting, as in `pg_settings`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Setting {
-    /// Its name.
     pub name: String,
     /// `bool`, `integer`, `real`, `string` or `enum`.
     pub kind: String,
@@ -71,11 +68,11 @@ pub struct Setting {
     pub context: String,
     /// The unit; empty for none.
     pub unit: String,
-    /// The least value; empty where there is none.
+    /// Minimum value; empty if there is none.
     pub min: String,
-    /// The greatest value; empty where there is none.
+    /// Maximum value; empty if there is none.
     pub max: String,
-    /// The words of an enumeration.
+    /// Allowed values of an enum setting.
     pub words: Vec<String>,
 }
 
@@ -83,8 +80,7 @@ const PRELOADED: &str = "\
 SELECT current_setting('shared_preload_libraries') AS libraries,
  current_setting('dynamic_library_path') AS path, current_setting('ssl')::boolean AS encrypts";
 
-// The value that is last in the files is the one that counts; one that is in none goes back to its
-// default.
+// The last value in the files wins. A setting that is in no file reverts to its default.
 const PENDING: &str = "\
 SELECT s.name, current_setting(s.name) AS running, coalesce(f.setting, s.boot_val) AS wanted,
  coalesce(f.sourcefile LIKE '%/postgresql.auto.conf', false) AS by_system
@@ -93,8 +89,8 @@ FROM pg_show_all_settings() s LEFT JOIN LATERAL (
  WHERE lower(f.name) = lower(s.name) ORDER BY f.seqno DESC LIMIT 1) f ON true
 WHERE s.pending_restart ORDER BY s.name";
 
-// Of a setting that waits for a restart it says that it could not be applied, and of one that was
-// taken out of the files, without a file, that it cannot be changed: these are no refusals.
+// Two kinds of rows are not real errors: "could not be applied" for a setting that needs a restart,
+// and "cannot be changed", without a source file, for one that was removed from the files.
 const FILES: &str = "\
 SELECT coalesce(f.name, '') AS name, f.error FROM pg_show_all_file_settings() f
 LEFT JOIN pg_show_all_settings() s ON lower(s.name) = lower(f.name)
@@ -116,15 +112,16 @@ SELECT name, vartype, context, coalesce(unit, '') AS unit, coalesce(min_val, '')
  coalesce(max_val, '') AS max, coalesce(array_to_string(enumvals, E'\\n'), '') AS words
 FROM pg_show_all_settings()";
 
-/// The first major version that shows its `pg_ident.conf`.
+/// The first major version with `pg_ident_file_mappings`.
 const IDENT_MAJOR: u32 = 15;
 
-/// When this session has read the settings last, in microseconds since 1970 on the server's clock.
+/// Returns when this session last loaded the configuration, in Unix microseconds on the server's
+/// clock.
 pub async fn loaded_us(session: &mut Session) -> Result<i64, Error> {
     session.row(LOADED).await?.parse("us")
 }
 
-/// What the server runs with, as this session has read it.
+/// Returns the active settings as this session sees them.
 pub async fn view(session: &mut Session) -> Result<View, Error> {
     let row = session.row(PRELOADED).await?;
     let preloaded = names(row.optional("libraries")?.unwrap_or_default());
@@ -142,7 +139,7 @@ pub async fn view(session: &mut Session) -> Result<View, Error> {
     Ok(View { pending, preloaded, library_path, encrypts })
 }
 
-/// What is wrong with the files, the first few. Settings that wait for a restart are not.
+/// Returns the first few errors in the configuration files. A pending restart is not an error.
 pub async fn file_errors(session: &mut Session, major: u32) -> Result<Vec<FileError>, Error> {
     let mut errors = Vec::new();
     let ident = (major >= IDENT_MAJOR).then_some(IDENT);
@@ -157,7 +154,7 @@ pub async fn file_errors(session: &mut Session, major: u32) -> Result<Vec<FileEr
     Ok(errors)
 }
 
-/// Every setting that the server knows.
+/// Returns the definitions of all settings that the server knows.
 pub async fn catalogue(session: &mut Session) -> Result<Vec<Setting>, Error> {
     let setting = |row: &Row| -> Result<Setting, Error> {
         let text = |column: &str| row.text(column).map(str::to_owned);

@@ -1,9 +1,10 @@
-//! Shared memory that a killed server has left.
+//! Releases the shared memory left by a killed server.
 //!
-//! PostgreSQL clears what the server before it has left in the same data directory. Where that is
-//! replaced instead nobody does, and `/dev/shm` is small in containers. Owns that only what a dead
-//! server itself has listed is removed: its lock file names a segment of System V, which names the
-//! list of all others (PostgreSQL's `storage/pg_shmem.h` and `storage/ipc/dsm.c`).
+//! PostgreSQL cleans up after its predecessor in the same data directory. If the directory is
+//! replaced instead, nothing does, and `/dev/shm` is small in containers. Only segments that the
+//! dead server itself listed are removed: its lock file names a System V segment, which names the
+//! control segment that lists all others (PostgreSQL's `storage/pg_shmem.h` and
+//! `storage/ipc/dsm.c`).
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,20 +15,20 @@ use crate::files;
 use crate::os_user::OsUser;
 
 const DIR: &str = "/dev/shm";
-/// Line of `postmaster.pid` with key and id of the segment.
+/// Zero-based line of `postmaster.pid` with the System V segment's key and ID.
 const SEGMENT_LINE: usize = 6;
-/// `PGShmemMagic`, and the offset of the list's handle in that segment.
+/// `PGShmemMagic`, and the offset of the control segment's handle in the System V segment.
 const SEGMENT_MAGIC: u32 = 679_834_894;
 const SEGMENT_BYTES_MIN: usize = 28;
 const HANDLE_OFFSET: usize = 24;
 /// `PG_DYNSHMEM_CONTROL_MAGIC`.
 const LIST_MAGIC: u32 = 0x9a50_3d32;
 const LIST_HEADER: usize = 16;
-/// Bytes of an entry, whose first two numbers are the handle and how often it is in use.
+/// Size of a control segment entry. Its first two fields are the handle and the reference count.
 const LIST_ENTRY: usize = 40;
 
-/// Removes what the server of `pgdata` has left. Only after its process tree was *proven* empty, and
-/// before its lock file is removed. What cannot be read is left alone.
+/// Releases the shared memory of the dead server on `pgdata`. Call it only after the process tree
+/// is *proven* empty, and before the lock file is removed. Anything unreadable is left alone.
 pub fn release(pgdata: &Path, user: &OsUser) {
     let Ok(Some(lock)) = files::read_if_exists(&pgdata.join("postmaster.pid")) else { return };
     let text = String::from_utf8_lossy(&lock);
@@ -45,7 +46,7 @@ fn file_of(handle: u32) -> PathBuf {
     Path::new(DIR).join(format!("PostgreSQL.{handle}"))
 }
 
-/// The handles in a list. Total: what is no such list has none.
+/// Parses the handles in use from a control segment. Returns none for invalid input.
 fn handles(list: &[u8]) -> Vec<u32> {
     let number = |at: usize| {
         let bytes = list.get(at..at.checked_add(4)?)?;
@@ -64,10 +65,10 @@ fn handles(list: &[u8]) -> Vec<u32> {
     used.collect()
 }
 
-/// A segment of System V that nobody is attached to.
+/// A System V segment with no attached process.
 struct Segment {
     id: libc::c_int,
-    /// That of the list.
+    /// Handle of the control segment.
     handle: u32,
 }
 
@@ -87,7 +88,7 @@ impl Segment {
         }
         // SAFETY: the segment has at least this many bytes, and stays attached until they are copied.
         let bytes: [u8; SEGMENT_BYTES_MIN] = unsafe { std::ptr::read_unaligned(at.cast()) };
-        // SAFETY: it was attached above, and nothing refers to it any more.
+        // SAFETY: it was attached above, and nothing refers to it anymore.
         unsafe { libc::shmdt(at) };
         let number = |at: usize| {
             let [a, b, c, d] = [bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]];

@@ -1,7 +1,7 @@
-//! The held session with the server of this machine, and the commands that we give it.
+//! A persistent, reconnecting SQL session with the local server, and the commands that change its
+//! state.
 //!
-//! Owns reconnection and the statements that change something. What is only read is in
-//! [`crate::status`].
+//! Read-only queries are in [`super::status`].
 
 use std::time::{Duration, Instant};
 
@@ -9,9 +9,9 @@ use quorate_types::{Lsn, Timeline};
 
 use crate::connect::{Connection, Error, Question, Row, Target, literal};
 
-/// A condition on rows of `pg_stat_get_activity` that leaves out our own connections. The view
-/// `pg_stat_activity` is not used: it joins catalogs that a standby can have locked.
-/// Ours are of this session's role, or of the superuser that the data was made with, who is number 10.
+/// Condition on `pg_stat_get_activity` that excludes our own connections: those of this session's
+/// role or of the bootstrap superuser (OID 10). The view `pg_stat_activity` is not used, because it
+/// joins catalogs that a standby may have locked.
 const NOT_OURS: &str = "a.pid <> pg_backend_pid() AND NOT (a.application_name = 'quorate' AND \
      a.usesysid IN (10, (SELECT usesysid FROM pg_stat_get_activity(pg_backend_pid()))))";
 
@@ -19,31 +19,30 @@ const NOT_OURS: &str = "a.pid <> pg_backend_pid() AND NOT (a.application_name = 
 const WAL_WRITER_WAIT: Duration = Duration::from_millis(600);
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A held session. Not shared: a statement of one user must not wait for that of another.
+/// A persistent session. It is not shared, so that one task's statement never waits for another's.
 pub struct Session {
     target: Target,
     connection: Option<Connection>,
     deadline: Duration,
 }
 
-/// The row of an answer that has one.
+/// Extracts the row of a single-row result.
 pub(super) fn one(mut rows: Vec<Row>) -> Result<Row, Error> {
     rows.pop().ok_or_else(|| Error::Answer("a row".to_owned()))
 }
 
 impl Session {
-    /// A session with the server of `target`. It connects with the first statement, and again
-    /// after any failure. `deadline` is that of each call that has none of its own.
+    /// Creates a session that connects on the first statement and reconnects after any failure.
+    /// `deadline` is the default timeout for each call.
     pub fn new(target: Target, deadline: Duration) -> Self {
         Self { target, connection: None, deadline }
     }
 
-    /// Where the server is.
     pub fn target(&self) -> &Target {
         &self.target
     }
 
-    /// The deadline of each call.
+    /// Returns the default timeout for each call.
     pub fn deadline(&self) -> Duration {
         self.deadline
     }
@@ -58,17 +57,17 @@ impl Session {
         self.connection.as_ref().is_some_and(|c| !c.is_closed())
     }
 
-    /// Runs statements within the session's deadline.
+    /// Runs statements with the session's default timeout.
     pub async fn query(&mut self, sql: &str) -> Result<Vec<Row>, Error> {
         self.query_within(sql, self.deadline).await
     }
 
-    /// Runs statements within `deadline`, including the time to connect where that is needed.
+    /// Runs statements with a timeout that includes any time needed to connect.
     pub async fn query_within(&mut self, sql: &str, deadline: Duration) -> Result<Vec<Row>, Error> {
         self.run(|_| sql.to_owned(), deadline).await
     }
 
-    /// Asks a question within the session's deadline.
+    /// Runs a prepared query with the session's default timeout.
     pub(super) async fn ask(&mut self, question: &Question) -> Result<Vec<Row>, Error> {
         let answer = self.run(|connection| connection.wording(question), self.deadline).await;
         if answer.is_err() {
@@ -77,7 +76,7 @@ impl Session {
         answer
     }
 
-    /// Runs what `words` has for the connection.
+    /// Runs the SQL that the closure builds for the connection.
     async fn run(
         &mut self,
         words: impl Fn(&Connection) -> String,
@@ -93,14 +92,14 @@ impl Session {
                 };
                 connection.take_notices();
                 let answer = connection.query(&words(&connection), deadline).await;
-                // A role whose rights were taken away keeps none in its open sessions. Nothing was
-                // done, and another role may have them.
+                // Revoking a role's privileges also affects its open sessions. Nothing was
+                // executed, so retry on a new connection, which may use another role.
                 let powerless =
                     matches!(&answer, Err(Error::Server { code, .. }) if code == "42501");
                 if powerless && reused {
                     continue;
                 }
-                // Anything but a refused statement leaves the connection in an unknown state.
+                // Any failure other than a server error leaves the connection in an unknown state.
                 if matches!(answer, Ok(_) | Err(Error::Server { .. })) && !powerless {
                     self.connection = Some(connection);
                 }
@@ -113,17 +112,18 @@ impl Session {
         }
     }
 
-    /// Runs a statement that answers with one row.
+    /// Runs a statement that returns one row.
     pub async fn row(&mut self, sql: &str) -> Result<Row, Error> {
         one(self.query(sql).await?)
     }
 
-    /// Makes every process read its settings again. It returns before they have.
+    /// Signals all processes to reload the configuration. Returns before they have done so.
     pub async fn reload(&mut self) -> Result<(), Error> {
         self.reload_at().await.map(drop)
     }
 
-    /// The same. Returns when it was asked for, in microseconds since 1970 on the server's clock.
+    /// Requests a configuration reload and returns the time of the request, in Unix microseconds on
+    /// the server's clock.
     pub async fn reload_at(&mut self) -> Result<i64, Error> {
         let sql = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint AS us, \
                    pg_reload_conf() AS done";
@@ -134,9 +134,9 @@ impl Session {
         row.parse("us")
     }
 
-    /// What PostgreSQL would find wrong in its configuration files if it read them now (manual,
-    /// sections 54.8 to 54.10 in version 15), one line for each; those of `pg_ident.conf` from
-    /// version 15 on.
+    /// Returns the errors that PostgreSQL would find if it read its configuration files now, one
+    /// line each (manual, sections 54.8 to 54.10 in version 15). Covers `pg_ident.conf` since
+    /// version 15.
     pub async fn file_problems(&mut self, major: u32) -> Result<Vec<String>, Error> {
         let mut sql = "SELECT concat(name || ', ', sourcefile, ' line ', sourceline, ': ', error) AS problem \
              FROM pg_show_all_file_settings() WHERE error IS NOT NULL \
@@ -153,13 +153,13 @@ impl Session {
         rows.iter().map(|row| row.text("problem").map(str::to_owned)).collect()
     }
 
-    /// The value of a setting in this session; `None` where there is no such setting.
+    /// Returns a setting's value in this session, or `None` if the setting does not exist.
     pub async fn setting(&mut self, name: &str) -> Result<Option<String>, Error> {
         let sql = format!("SELECT current_setting({}, true) AS value", literal(name));
         Ok(self.row(&sql).await?.optional("value")?.map(str::to_owned))
     }
 
-    /// Takes back an `ALTER SYSTEM SET`. A reload must follow.
+    /// Runs `ALTER SYSTEM RESET`. A reload must follow.
     pub async fn reset_system_setting(&mut self, name: &str) -> Result<(), Error> {
         let parts: Vec<_> =
             name.split('.').map(|p| format!("\"{}\"", p.replace(['"', '\0'], ""))).collect();
@@ -171,13 +171,13 @@ impl Session {
         self.row("SELECT pg_is_in_recovery() AS yes").await?.flag("yes")
     }
 
-    /// Ends a pause of replay, if there is one.
+    /// Resumes WAL replay if it is paused.
     pub async fn resume_replay(&mut self) -> Result<(), Error> {
         let sql = "SELECT CASE WHEN pg_is_in_recovery() THEN pg_wal_replay_resume()::text END";
         self.query(sql).await.map(drop)
     }
 
-    /// Asks for a promotion and does not wait for it.
+    /// Requests a promotion without waiting for it.
     pub async fn request_promotion(&mut self) -> Result<(), Error> {
         let row = self.row("SELECT pg_promote(false) AS done").await?;
         if row.flag("done")? {
@@ -187,8 +187,8 @@ impl Session {
         }
     }
 
-    /// The timeline that a primary writes. It is exact as soon as recovery has ended; the control
-    /// file has it only after the next checkpoint.
+    /// Returns the primary's current timeline. It is accurate as soon as recovery has ended,
+    /// whereas `pg_control` has it only after the next checkpoint.
     pub async fn current_timeline(&mut self) -> Result<Timeline, Error> {
         let row =
             self.row("SELECT substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8) AS tli").await?;
@@ -197,7 +197,7 @@ impl Session {
         number.map(Timeline).map_err(|_| Error::Answer("tli".to_owned()))
     }
 
-    /// Does a checkpoint; on a standby a restartpoint.
+    /// Runs a checkpoint, or a restartpoint on a standby.
     pub async fn checkpoint(&mut self, deadline: Duration) -> Result<(), Error> {
         let millis = deadline.as_millis().min(i32::MAX as u128);
         self.query(&format!("SET statement_timeout = {millis}")).await?;
@@ -208,9 +208,9 @@ impl Session {
         done.map(drop)
     }
 
-    /// Ends client sessions except our own: those begun before `before_us` (microseconds since
-    /// 1970 on the server's clock), or all. Returns how many are still there; call again until it
-    /// is none.
+    /// Terminates client sessions other than ours: those started before `before_us` (Unix
+    /// microseconds on the server's clock), or all. Returns how many were still present; repeat
+    /// until it returns 0.
     pub async fn terminate_clients(&mut self, before_us: Option<i64>) -> Result<u64, Error> {
         let before = match before_us {
             Some(us) => format!("AND a.backend_start < to_timestamp({us} / 1e6)"),
@@ -219,7 +219,7 @@ impl Session {
         self.terminate(&before).await
     }
 
-    /// Ends client sessions that can hold replay up: those in a transaction.
+    /// Terminates client sessions that are in a transaction, because they can delay replay.
     pub async fn terminate_transactions(&mut self) -> Result<u64, Error> {
         self.terminate("AND (a.xact_start IS NOT NULL OR a.backend_xmin IS NOT NULL)").await
     }
@@ -232,19 +232,20 @@ impl Session {
         self.row(&sql).await?.parse("n")
     }
 
-    /// The server's clock, in microseconds since 1970.
+    /// Returns the server's time in Unix microseconds.
     pub async fn server_time_us(&mut self) -> Result<i64, Error> {
         let sql = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint AS us";
         self.row(sql).await?.parse("us")
     }
 
-    /// When this session's settings were loaded, in microseconds since 1970 on the server's clock.
+    /// Returns when this session last loaded the configuration, in Unix microseconds on the
+    /// server's clock.
     pub async fn loaded_us(&mut self) -> Result<i64, Error> {
         let sql = "SELECT (extract(epoch FROM pg_conf_load_time()) * 1000000)::bigint AS us";
         self.row(sql).await?.parse("us")
     }
 
-    /// Ends one walsender. Returns whether it was there.
+    /// Terminates a walsender. Returns whether it existed.
     pub async fn terminate_walsender(&mut self, pid: i32) -> Result<bool, Error> {
         let sql = format!(
             "SELECT count(pg_terminate_backend(pid)) AS n FROM pg_stat_get_wal_senders() \
@@ -253,9 +254,9 @@ impl Session {
         Ok(self.row(&sql).await?.parse::<u64>("n")? > 0)
     }
 
-    /// Makes a physical slot, on a primary or a standby. `reserve_wal` keeps WAL from now on; else
-    /// it is kept from the first connection on. One that has lost its WAL serves nobody: it is made
-    /// anew. Returns whether it was made.
+    /// Creates a physical slot on a primary or a standby, and returns whether it was created. With
+    /// `reserve_wal`, it retains WAL immediately, and otherwise from the first connection. A slot
+    /// that has lost its WAL is useless and is recreated.
     pub async fn create_slot(&mut self, name: &str, reserve_wal: bool) -> Result<bool, Error> {
         let name = literal(name);
         let sql = format!(
@@ -272,7 +273,7 @@ impl Session {
         }
     }
 
-    /// Drops a slot that nobody uses. Returns whether it was there.
+    /// Drops an inactive slot. Returns whether it existed.
     pub async fn drop_slot(&mut self, name: &str) -> Result<bool, Error> {
         match self.query(&format!("SELECT pg_drop_replication_slot({})", literal(name))).await {
             Ok(_) => Ok(true),
@@ -282,10 +283,10 @@ impl Session {
         }
     }
 
-    /// Moves an unused slot forward, so that it keeps WAL from `to` on only.
+    /// Advances an inactive slot, so that it retains WAL only from `to` on.
     pub async fn advance_slot(&mut self, name: &str, to: Lsn) -> Result<(), Error> {
         let (name, to) = (literal(name), literal(&to.to_string()));
-        // Not beyond what is there: that would be an error.
+        // Clamp to the available WAL: advancing past it is an error.
         let sql = format!(
             "SELECT pg_replication_slot_advance({name}, least({to}::pg_lsn, \
              CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
@@ -294,7 +295,8 @@ impl Session {
         self.query(&sql).await.map(drop)
     }
 
-    /// Writes one WAL record, flushes it here, waits for nobody. Returns the position behind it.
+    /// Writes one WAL record and flushes it locally, without waiting for standbys. Returns the
+    /// flush LSN after it.
     pub async fn emit_local(&mut self) -> Result<Lsn, Error> {
         let sql = "SELECT pg_logical_emit_message(true, 'quorate', 'barrier') AS lsn";
         match self.row(sql).await {

@@ -52,7 +52,7 @@ pub(super) const HBA_RULE: &str = "local all \"postgres\" peer map=quorate_resto
 /// Start of the lines of `pg_ident.conf` for [`HBA_RULE`].
 pub(super) const IDENT_MAP: &str = "quorate_restored ";
 
-/// Deepest nesting of included files, as in PostgreSQL.
+/// Maximum nesting depth of included files, as in PostgreSQL.
 const INCLUDE_DEPTH_MAX: usize = 10;
 const INCLUDES_MAX: usize = 1000;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -102,7 +102,7 @@ const CARRIED: [&str; 7] = [
     "max_locks_per_transaction",
 ];
 
-/// Why a directory was not converted, or a parameter was refused.
+/// Errors from converting a directory or validating a parameter.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The argument of `--set` cannot be used.
@@ -119,7 +119,6 @@ pub enum Error {
     /// Included files form a cycle, or are too many.
     #[error("{}: configuration files are included too deeply or too often", .0.display())]
     Includes(PathBuf),
-    /// A file cannot be read or written.
     #[error(transparent)]
     File(#[from] files::Error),
     /// PostgreSQL cannot be run.
@@ -164,7 +163,7 @@ impl Settings {
         Ok(Self(all))
     }
 
-    /// The value given for a parameter, whose name is in lower case.
+    /// Returns the value of a parameter. `name` must be lowercase.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str)
     }
@@ -256,7 +255,7 @@ pub fn prepare_member_copy(data: &Path, user: &OsUser) -> Result<(), Error> {
     })
 }
 
-/// The `--set` values that a converted directory has.
+/// Returns the `--set` values stored in a converted directory.
 pub fn settings_of(data: &Path, user: &OsUser) -> Result<Settings, Error> {
     let own = files::as_user(user, data, || files::read_if_exists(&data.join(OWN_SETTINGS)))?;
     Ok(split_own(&own.unwrap_or_default()).1)
@@ -429,7 +428,7 @@ fn push_line(text: &mut Vec<u8>, line: &[u8]) {
     }
 }
 
-/// The parameter that a line sets, in lower case. Empty for a comment.
+/// Returns the lowercase name of the parameter that a line sets, or an empty string for a comment.
 fn name_of(line: &[u8]) -> String {
     let is_of_name = |byte: &&u8| byte.is_ascii_alphanumeric() || b"_.$".contains(byte);
     let name = line.trim_ascii_start().iter().take_while(is_of_name);

@@ -1,8 +1,7 @@
-//! How a server is started, and what is checked and written before.
+//! Server startup: the command line, configuration and signal files, and preflight checks.
 //!
-//! Owns the command line, the files of the data directory that decide what the server becomes, and
-//! the checks that turn an obscure failure into a clear one. The server itself is started by the
-//! guard process.
+//! The checks turn obscure startup failures into clear errors. The guard process starts the server
+//! itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -23,143 +22,89 @@ use crate::{conf, files, hba, history, replication_conf};
 
 const CHECK_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Why a server cannot be started, or its files not be written.
+/// Error from preparing a server start or writing its configuration files.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// There is no data directory.
     #[error("there is no data directory at {}", pgdata.display())]
-    NoData {
-        /// Its place.
-        pgdata: PathBuf,
-    },
-    /// What is there is not a data directory.
+    NoData { pgdata: PathBuf },
     #[error("{} is not a data directory: {why}", pgdata.display())]
-    NotData {
-        /// Its place.
-        pgdata: PathBuf,
-        /// What it lacks.
-        why: String,
-    },
-    /// It belongs to another major version.
+    NotData { pgdata: PathBuf, why: String },
     #[error(
         "{} was made by PostgreSQL {found}, but the programs are of version {programs}: install the \
          Debian package postgresql-{found}, or set bin_dir",
         pgdata.display()
     )]
     OtherVersion {
-        /// Its place.
         pgdata: PathBuf,
-        /// Its version.
+        /// Major version of the data directory.
         found: String,
-        /// The programs' version.
+        /// Major version of the binaries.
         programs: u32,
     },
-    /// It belongs to another cluster.
+    /// The data directory belongs to another cluster.
     #[error(
         "{} has system identifier {found}, but this cluster's is {expected}", pgdata.display()
     )]
-    Foreign {
-        /// Its place.
-        pgdata: PathBuf,
-        /// Its identifier.
-        found: SystemId,
-        /// The cluster's.
-        expected: SystemId,
-    },
-    /// A rewind or the like did not finish.
+    Foreign { pgdata: PathBuf, found: SystemId, expected: SystemId },
+    /// An operation on the data directory, such as a rewind, was interrupted.
     #[error("{} cannot be started: {why}, and did not finish", pgdata.display())]
     Incomplete {
-        /// Its place.
         pgdata: PathBuf,
-        /// What did not finish.
+        /// The operation that did not finish.
         why: String,
     },
-    /// PostgreSQL would refuse its mode.
     #[error("{} has mode {mode:04o}; PostgreSQL wants 0700 or 0750", pgdata.display())]
-    Mode {
-        /// Its place.
-        pgdata: PathBuf,
-        /// Its mode.
-        mode: u32,
-    },
-    /// PostgreSQL would refuse its owner.
+    Mode { pgdata: PathBuf, mode: u32 },
     #[error("{} belongs to user id {found}, but PostgreSQL runs as {user}", pgdata.display())]
-    Owner {
-        /// Its place.
-        pgdata: PathBuf,
-        /// Its owner's id.
-        found: u32,
-        /// The user.
-        user: String,
-    },
-    /// Something else listens there.
+    Owner { pgdata: PathBuf, found: u32, user: String },
+    /// The listen address cannot be resolved or bound.
     #[error("port {port} of {address} cannot be used: {why}")]
     Port {
-        /// The address.
         address: String,
-        /// The port.
         port: u16,
-        /// The system's answer.
+        /// The operating system's error message.
         why: String,
     },
-    /// PostgreSQL refuses a setting.
     #[error("PostgreSQL refuses the settings: {message}")]
-    Settings {
-        /// What it said.
-        message: String,
-    },
-    /// Whether PostgreSQL takes the settings was not found out.
+    Settings { message: String },
+    /// Validation of the settings was inconclusive.
     #[error("whether PostgreSQL takes the settings is not known: {why}")]
-    Unknown {
-        /// Why not.
-        why: String,
-    },
-    /// A setting cannot be written.
+    Unknown { why: String },
     #[error(transparent)]
     Conf(#[from] conf::Error),
-    /// A rule cannot be written.
     #[error(transparent)]
     Hba(#[from] hba::Error),
-    /// A history file is not readable.
     #[error(transparent)]
     History(#[from] history::Error),
-    /// The control file is not readable.
     #[error(transparent)]
     Control(#[from] controldata::Error),
-    /// A program failed.
     #[error(transparent)]
     Run(#[from] os_user::Error),
-    /// Something with the places.
     #[error(transparent)]
     Layout(#[from] layout::Error),
-    /// A file operation failed.
     #[error(transparent)]
     File(#[from] files::Error),
 }
 
-/// Everything that is needed to start a server. It holds no secret.
+/// Command line, environment and OS user for starting a server. Contains no secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartSpec {
-    /// The program.
     pub program: PathBuf,
-    /// Its arguments.
     pub args: Vec<OsString>,
-    /// Its whole environment.
+    /// The complete environment.
     pub env: BTreeMap<OsString, OsString>,
-    /// The user to become, where the starter is root; else nobody is become.
+    /// User to switch to when started by root. `None` keeps the current user.
     pub user: Option<UserIds>,
-    /// Its working directory.
+    /// Working directory.
     pub dir: PathBuf,
-    /// Where its standard output and error go until its own logging begins. Appended to.
+    /// File to which stdout and stderr are appended until the server's own logging starts.
     pub log_file: PathBuf,
-    /// Its umask.
     pub umask: u32,
 }
 
-/// Ids of a user to become.
+/// User and group IDs that the server runs with.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserIds {
-    /// User.
     pub uid: u32,
     /// Primary group.
     pub gid: u32,
@@ -167,8 +112,9 @@ pub struct UserIds {
     pub groups: Vec<u32>,
 }
 
-/// The arguments that say where a server's data and settings are. `data_directory` is given here,
-/// since a value in a file that came with a copy would win over `-D`.
+/// Returns the arguments that locate the data directory and the configuration file.
+/// `data_directory` is passed explicitly because a value in a copied configuration file would
+/// override `-D`.
 pub fn place_arguments(layout: &Layout) -> Vec<OsString> {
     arguments(layout, &layout.pgdata.join("postgresql.conf"))
 }
@@ -189,11 +135,12 @@ fn arguments(layout: &Layout, config_file: &Path) -> Vec<OsString> {
     ]
 }
 
-/// How to start the server of `layout`.
+/// Builds the start specification for the server of `layout`.
 pub fn spec(binaries: &Binaries, user: &OsUser, layout: &Layout) -> StartSpec {
     let mut env = user.environment();
-    // Else its backends would be spared like the postmaster where memory is short, and everything
-    // else on the machine be killed for one greedy query (manual, section 18.4.4).
+    // Otherwise backends would inherit the postmaster's protection from the OOM killer, and one
+    // greedy query could get every other process on the host killed (PostgreSQL manual, section
+    // 18.4.4).
     env.insert("PG_OOM_ADJUST_FILE".into(), "/proc/self/oom_score_adj".into());
     let ids = || UserIds { uid: user.uid(), gid: user.gid(), groups: user.groups().to_vec() };
     StartSpec {
@@ -207,19 +154,20 @@ pub fn spec(binaries: &Binaries, user: &OsUser, layout: &Layout) -> StartSpec {
     }
 }
 
-/// Which signal file a data directory has (PostgreSQL manual, section 20.5.5).
+/// The signal file in a data directory (PostgreSQL manual, section 20.5.5).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Signal {
-    /// `standby.signal`: every start of ours is that of a standby.
+    /// `standby.signal`. Quorate always starts a server as a standby.
     Standby,
-    /// None: for single-user mode only.
+    /// No signal file. Used only for single-user mode.
     None,
 }
 
-/// Makes sure that the data directory has exactly this signal file. Returns whether it changed.
+/// Ensures that the data directory has this signal file and no other. Returns whether anything
+/// changed.
 pub fn set_signal(layout: &Layout, user: &OsUser, signal: Signal) -> Result<bool, Error> {
     let mut changed = files::remove_if_exists(&layout.pgdata.join("recovery.signal"))?;
-    // A request to promote that was never read would be obeyed by the next start.
+    // A leftover promotion request would take effect at the next start.
     changed |= files::remove_if_exists(&layout.pgdata.join("promote"))?;
     let path = layout.pgdata.join("standby.signal");
     changed |= match signal {
@@ -229,28 +177,27 @@ pub fn set_signal(layout: &Layout, user: &OsUser, signal: Signal) -> Result<bool
     Ok(changed)
 }
 
-/// What [`install`] did.
+/// Result of [`install`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Installed {
     /// Whether a file changed, so that a running server must reload.
     pub changed: bool,
-    /// Settings of ours that somebody had set with ALTER SYSTEM. They are taken out of the file
-    /// only where the server is stopped, else with [`crate::sql::Session::reset_system_setting`].
+    /// Managed settings that were overridden with `ALTER SYSTEM`. They are removed from the file
+    /// only if the server is stopped. Otherwise use [`super::sql::Session::reset_system_setting`].
     pub overridden: BTreeSet<String>,
 }
 
-/// Whether a server runs on the data directory. Only the server may write
-/// `postgresql.auto.conf` then.
+/// Whether a server is running on the data directory. If so, only the server may write
+/// `postgresql.auto.conf`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ServerIs {
-    /// It runs.
     Running,
-    /// It is stopped, proven.
+    /// The server is proven to be stopped.
     Stopped,
 }
 
-/// The files of settings with their contents, in the order in which they are written. The included
-/// ones come first: the main one must never name a file that is not there.
+/// Renders the configuration files in write order. Included files come first, so that the main file
+/// never refers to a missing one.
 pub(super) fn render(
     settings: &conf::Settings,
     rules: &hba::Rules,
@@ -264,8 +211,8 @@ pub(super) fn render(
     ])
 }
 
-/// Writes all files of settings, each atomically and only where it changed. The first time the
-/// `postgresql.conf` that is there becomes `postgresql.base.conf`.
+/// Writes each changed configuration file atomically. On the first call, the existing
+/// `postgresql.conf` becomes `postgresql.base.conf`.
 pub fn install(
     layout: &Layout,
     user: &OsUser,
@@ -289,14 +236,15 @@ pub fn install(
     if let Some(text) = main
         && !text.starts_with(conf::HEADER.as_bytes())
     {
-        // Only the first one is what everything else rests on; a later one is kept and no more.
+        // Only the first unmanaged file becomes the base configuration. A later one is saved but
+        // not used.
         let kept = path("postgresql.conf.edited");
         let place = if files::exists(&base)? { kept } else { base };
         files::write_atomic(&place, &text, 0o600, user)?;
     }
     let floor = path(conf::FLOOR_FILE);
     if !files::exists(&floor)? {
-        // PostgreSQL's every process would log that it is missing, at every reload.
+        // Otherwise every PostgreSQL process would log the missing file at each reload.
         files::write_atomic(&floor, conf::HEADER.as_bytes(), 0o600, user)?;
     }
     done.changed |= replication_conf::install(layout, user, settings, server)?;
@@ -306,10 +254,12 @@ pub fn install(
     Ok(done)
 }
 
-/// Raises settings that are lower than the WAL of this data directory allows for a standby, since
-/// every start of ours is that of one, and PostgreSQL would refuse it. So such a setting cannot be
-/// lowered on a cluster that has run with a higher one. Returns what was raised, with the values
-/// that it needs: to be reported, not an error. To be called after [`install`].
+/// Raises settings that are below the minimum that this data directory's WAL requires of a standby.
+/// Quorate always starts a server as a standby, and PostgreSQL would refuse to start. As a result,
+/// such a setting cannot be lowered on a cluster that has run with a higher value.
+///
+/// Returns the raised settings and their required values, to be reported but not as an error. Call
+/// after [`install`].
 pub async fn raise_to_floor(
     binaries: &Binaries,
     user: &OsUser,
@@ -329,7 +279,8 @@ pub async fn raise_to_floor(
         if !output.success {
             return Err(Error::Settings { message: output.stderr.trim().to_owned() });
         }
-        // What cannot be read is raised: too high a value costs memory, too low a one the start.
+        // Raise a value that cannot be parsed: too high only costs memory, but too low prevents the
+        // start.
         let found = output.stdout.trim().parse().unwrap_or(0);
         if least > &found {
             text.push_str(&format!("{name} = {least}\n"));
@@ -342,8 +293,8 @@ pub async fn raise_to_floor(
     Ok(raised)
 }
 
-/// Everything that must hold before a start. Also removes history files that would stop it.
-/// Returns the control file, and the timelines whose history was removed.
+/// Checks the preconditions for a start, and removes timeline history files that would prevent it.
+/// Returns the control data and the timelines whose history files were removed.
 pub async fn preflight(
     binaries: &Binaries,
     user: &OsUser,
@@ -387,14 +338,14 @@ pub async fn preflight(
     Ok((control, removed))
 }
 
-/// The addresses of a list, with what can be listened at.
+/// Splits `listen_addresses` into pairs of the configured address and the host to bind.
 fn addresses(listen_addresses: &str) -> impl Iterator<Item = (&str, &str)> {
     let all = listen_addresses.split(',').map(str::trim).filter(|a| !a.is_empty());
     all.map(|address| (address, if address == "*" { "0.0.0.0" } else { address }))
 }
 
-/// Whether PostgreSQL can listen there. One address is enough for it, and for us: one that this
-/// machine does not have may move here later.
+/// Checks whether PostgreSQL can listen on `port`. As for PostgreSQL, one usable address is enough:
+/// an address that this host lacks may be a virtual IP that moves here later.
 pub fn check_port(listen_addresses: &str, port: u16) -> Result<(), Error> {
     let (mut any, mut absent) = (false, None);
     for (address, host) in addresses(listen_addresses) {
@@ -421,9 +372,9 @@ pub fn check_port(listen_addresses: &str, port: u16) -> Result<(), Error> {
     absent.filter(|_| !any).map_or(Ok(()), Err)
 }
 
-/// The process of a live server that has this data directory and is none of our tree: by its lock
-/// file, the name of its program, and its working directory, since the number alone could be that
-/// of anybody. To be asked where no tree of ours runs.
+/// Returns the PID of an unmanaged server running on this data directory. Besides the lock file,
+/// this checks the program name and working directory, because the PID may have been reused. Call
+/// only when no managed server is running.
 pub fn stranger(layout: &Layout) -> Result<Option<i32>, files::Error> {
     let Some(content) = files::read_if_exists(&layout.pgdata.join("postmaster.pid"))? else {
         return Ok(None);
@@ -438,17 +389,17 @@ pub fn stranger(layout: &Layout) -> Result<Option<i32>, files::Error> {
     else {
         return Ok(None);
     };
-    // Older packages start it by its old name.
+    // Older packages start the server as `postmaster`.
     let server = ["postgres", "postmaster"].contains(&name.trim());
     Ok((server && cwd == pgdata).then_some(pid))
 }
 
-/// Removes the lock files of a server that is gone: `postmaster.pid` and the socket's. Only after
-/// its process tree was *proven* empty. They hold process ids of a namespace that is gone, which
-/// can be those of strangers here. Returns whether there were any.
+/// Removes `postmaster.pid`, the socket and its lock file. Call only after the server's process
+/// tree is *proven* empty. The lock files contain PIDs from a destroyed PID namespace, which may
+/// match unrelated processes here. Returns whether any file was removed.
 pub fn remove_stale_locks(layout: &Layout, port: u16) -> Result<bool, Error> {
     if stranger(layout)?.is_some() {
-        // It is not ours, and would stop at once without its lock file.
+        // An unmanaged server is running, and would shut down immediately without its lock file.
         return Ok(false);
     }
     let socket = format!(".s.PGSQL.{port}");
@@ -469,12 +420,12 @@ mod tests {
 
     #[test]
     fn an_address_that_is_not_here_is_no_reason_not_to_start() {
-        // Kept for documentation (RFC 5737): no machine has it.
+        // Reserved for documentation (RFC 5737), so no host has it.
         let elsewhere = "192.0.2.10";
         let both = format!("127.0.0.1, {elsewhere}");
         let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         check_port(&both, port).unwrap();
-        // PostgreSQL does not start without any.
+        // PostgreSQL needs at least one usable address.
         assert!(matches!(check_port(elsewhere, port), Err(Error::Port { .. })));
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = taken.local_addr().unwrap().port();

@@ -1,7 +1,7 @@
-//! What a running server says about itself.
+//! Status queries for a running server: replication state, walsenders and slots.
 //!
-//! Owns the questions. Functions are asked and not the views over them: the views join catalogs that
-//! a standby can have locked while it replays.
+//! The queries call the underlying functions instead of the system views, because the views join
+//! catalogs that WAL replay can lock on a standby.
 
 use std::collections::BTreeMap;
 
@@ -11,28 +11,25 @@ use quorate_types::{Lsn, OpenTransaction, Timeline, WallMillis};
 
 use crate::sql::{Session, one};
 
-/// A slot as a member compares it with that of its primary.
+/// A replication slot, with the fields that a member compares with its primary's slots.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SlotEntry {
-    /// Its name.
     pub name: String,
-    /// Whether it is a physical one.
     pub physical: bool,
-    /// Whether it goes with its connection.
     pub temporary: bool,
-    /// Whether somebody uses it.
+    /// Whether a process is using the slot.
     pub active: bool,
-    /// WAL is kept from here on; `None` where it was never used.
+    /// `restart_lsn`, from which WAL is retained. `None` if the slot was never used.
     pub restart: Option<Lsn>,
-    /// Whether WAL that it needs is gone.
+    /// Whether WAL that the slot needs has been removed.
     pub lost: bool,
-    /// Whether standbys copy it: since 17, and of logical ones only.
+    /// Whether the slot is synchronized to standbys (logical slots on PostgreSQL 17 and later).
     pub failover: bool,
-    /// Whether it is such a copy, or was one.
+    /// Whether the slot is, or was, synchronized from a primary.
     pub synced: bool,
 }
 
-/// The statement for [`slot_entries`]. Every user may ask it.
+/// Query for [`slot_entries`]. Requires no privileges.
 pub(super) const SLOT_ENTRIES: &str = "\
 SELECT slot_name, slot_type = 'physical' AS physical, temporary, active, restart_lsn,
  coalesce(wal_status = 'lost', false) AS lost,
@@ -40,7 +37,7 @@ SELECT slot_name, slot_type = 'physical' AS physical, temporary, active, restart
  coalesce((to_jsonb(s) ->> 'synced')::boolean, false) AS synced
 FROM pg_get_replication_slots() s ORDER BY slot_name";
 
-/// Reads the answer.
+/// Parses the result of `SLOT_ENTRIES`.
 pub(super) fn slot_entries(rows: &[Row]) -> Result<Vec<SlotEntry>, Error> {
     let entry = |row: &Row| {
         Ok(SlotEntry {
@@ -124,10 +121,11 @@ WHERE NOT pg_is_in_recovery() AND backend_type = 'client backend' AND applicatio
 )]);
 
 impl Session {
-    /// Asks a standby for its state.
+    /// Queries a standby's status.
     pub async fn standby_status(&mut self) -> Result<StandbyStatus, Error> {
         match self.see_standby().await {
-            // Its role has lost its rights, and sees little: another may have them.
+            // The role has lost privileges and sees incomplete data. Reconnect, since another role
+            // may have them.
             Err(Error::Answer(_)) => {
                 self.close();
                 self.see_standby().await
@@ -136,7 +134,7 @@ impl Session {
         }
     }
 
-    /// Asks a primary for its state.
+    /// Queries a primary's status.
     pub async fn primary_status(&mut self) -> Result<PrimaryStatus, Error> {
         match self.see_primary().await {
             Err(Error::Answer(_)) => {
@@ -203,24 +201,24 @@ impl Session {
         })
     }
 
-    /// The oldest transaction of a client that has been open for a second or longer.
+    /// Returns the oldest client transaction that has been open for at least one second.
     pub async fn oldest_transaction(&mut self) -> Result<Option<OpenTransaction>, Error> {
         self.ask(&OLDEST).await?.first().map(transaction).transpose()
     }
 
-    /// Lists the slots for a comparison.
+    /// Lists the replication slots for comparison between members.
     pub async fn slot_entries(&mut self) -> Result<Vec<SlotEntry>, Error> {
         slot_entries(&self.query(SLOT_ENTRIES).await?)
     }
 
-    /// Lists the slots, by name. On a standby as well.
+    /// Lists the replication slots by name. Also works on a standby.
     pub async fn slots(&mut self) -> Result<BTreeMap<String, Slot>, Error> {
         Ok(self.primary_status().await?.slots)
     }
 }
 
 fn epoch(row: &Row) -> Result<Option<u64>, Error> {
-    // An empty text is a setting that was removed from the file.
+    // A setting that was removed from the file reads as an empty string.
     Ok(row.optional("epoch")?.and_then(|e| e.parse().ok()))
 }
 

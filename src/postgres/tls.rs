@@ -1,9 +1,9 @@
-//! Encrypted connections of PostgreSQL: the server's certificate, and ours to other members.
+//! TLS for PostgreSQL: the server's certificate files, and client connections to other members.
 //!
-//! Owns where the certificate lies, whether a server can use it, and how we connect to others. Whose
-//! server it is is known without any certificate: both sides prove the password of a role, and that
-//! proof holds for this one connection (SCRAM with channel binding; PostgreSQL manual, section 55.3.1).
-//! So a certificate of the operator's is as good as ours, and no date can keep a member out.
+//! Members authenticate each other without certificates. Both sides prove knowledge of a role's
+//! password, and the proof is bound to the connection (SCRAM with channel binding; PostgreSQL
+//! manual, section 55.3.1). An operator's certificate therefore works as well as ours, and an
+//! expiry date cannot lock a member out.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -20,18 +20,16 @@ use crate::binaries::Binaries;
 use crate::files;
 use crate::os_user::{self, Command, OsUser};
 
-/// How long the question may take whether a server can encrypt.
+/// Timeout for checking whether the server supports TLS.
 const ASK: Duration = Duration::from_secs(5);
-/// Settings by which an operator has taken encryption into his own hands.
+/// Settings whose presence means that the operator manages TLS.
 const OPERATORS: [&str; 3] = ["ssl", "ssl_cert_file", "ssl_key_file"];
 
-/// The certificate of a server with its key, both as PEM.
+/// A server certificate and its private key, in PEM format.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Certificate {
-    /// The certificate, and those that lead from it to the authority. Its first line says what it was made
-    /// for.
+    /// The certificate and its chain to the CA. The first line identifies what it was issued for.
     pub chain: String,
-    /// The key.
     pub key: String,
 }
 
@@ -41,23 +39,22 @@ impl std::fmt::Debug for Certificate {
     }
 }
 
-/// Where they lie.
+/// Paths of a server's certificate and private key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Files {
-    /// The certificate.
     pub certificate: PathBuf,
-    /// Its key.
     pub key: PathBuf,
 }
 
 impl Files {
-    /// Those in `dir`.
+    /// Returns the standard paths in `dir`.
     pub fn within(dir: &Path) -> Self {
         Self { certificate: dir.join("server.crt"), key: dir.join("server.key") }
     }
 
-    /// Writes the certificate for `user`, who alone reads the key. Returns whether it changed: one that was
-    /// made for the same goes on, so that a restart of ours is no news to the server.
+    /// Writes the certificate and a key that only `user` can read. Returns whether anything
+    /// changed. An existing certificate that was issued for the same purpose is kept, so that
+    /// restarting Quorate does not affect the server.
     ///
     /// # Errors
     /// A file cannot be written.
@@ -69,13 +66,13 @@ impl Files {
         if old.lines().next() == Some(made_for) && owner == Some(user.uid()) {
             return Ok(false);
         }
-        // A server that reads them in between complains, and goes on with what it had.
+        // A server that reloads between the two writes logs an error and keeps its old certificate.
         let key = files::write_if_changed(&self.key, certificate.key.as_bytes(), 0o600, user)?;
         let chain = certificate.chain.as_bytes();
         Ok(files::write_if_changed(&self.certificate, chain, 0o600, user)? | key)
     }
 
-    /// Removes both.
+    /// Removes the certificate and the key.
     ///
     /// # Errors
     /// A file cannot be removed.
@@ -85,7 +82,7 @@ impl Files {
     }
 }
 
-/// Whether the name of a setting is one by which the operator says himself how a server encrypts.
+/// Checks whether setting `name` means that the operator manages TLS.
 pub fn is_operators(name: &str) -> bool {
     OPERATORS.iter().any(|known| name.eq_ignore_ascii_case(known))
 }
@@ -106,16 +103,16 @@ pub(super) fn remove_member_certificate(values: &mut BTreeMap<String, String>) -
     found
 }
 
-/// Whether the text of a file of settings has such a setting.
+/// Checks whether the configuration file `text` has a setting by which the operator manages TLS.
 pub fn names_operators(text: &str) -> bool {
     let end = |c: char| !(c.is_ascii_alphanumeric() || "_.$".contains(c));
     text.lines().any(|line| is_operators(line.trim_start().split(end).next().unwrap_or_default()))
 }
 
-/// Whether these programs were built with TLS.
+/// Checks whether the PostgreSQL binaries were built with TLS support.
 ///
 /// # Errors
-/// They cannot be run.
+/// `postgres` cannot be run.
 pub async fn is_built_in(
     binaries: &Binaries,
     user: &OsUser,
@@ -128,18 +125,18 @@ pub async fn is_built_in(
     Ok(asked.run().await?.success)
 }
 
-/// Our connections to other members.
+/// Returns the TLS connector for connections to other members.
 pub fn client() -> Client {
     CLIENT.clone()
 }
 
 static CLIENT: LazyLock<Client> = LazyLock::new(|| match encrypts_with_anybody() {
-    // The password proves who it is.
+    // SCRAM authenticates the server, so its certificate is not verified.
     Ok(config) => Client(MakeRustlsConnect::new(config)),
     Err(error) => unreachable!("the provider has all protocol versions: {error}"),
 });
 
-/// What `tokio_postgres` encrypts with.
+/// TLS connector for `tokio_postgres`.
 #[derive(Clone)]
 pub struct Client(MakeRustlsConnect);
 
@@ -152,7 +149,8 @@ where
     type Error = <MakeRustlsConnect as MakeTlsConnect<S>>::Error;
 
     fn make_tls_connect(&mut self, _host: &str) -> Result<Self::TlsConnect, Self::Error> {
-        // No certificate is looked at for its name, and a host's can be none for TLS.
+        // The name in the certificate is not checked, and the host name may not be a valid TLS
+        // server name.
         MakeTlsConnect::<S>::make_tls_connect(&mut self.0, "member.quorate.internal")
     }
 }

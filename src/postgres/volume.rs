@@ -1,7 +1,7 @@
-//! What a path leads to: links, mount points, and the file system that a directory lies on.
+//! Read-only inspection of symlinks, mount points and the file system that holds a directory.
 //!
-//! Owns the reading of `/proc/self/mountinfo` (proc(5)) and of `/dev/disk/by-uuid`. Changes nothing.
-//! Mounts are told apart by their ids: a bind mount has the device number of what it covers.
+//! Reads `/proc/self/mountinfo` (proc(5)) and `/dev/disk/by-uuid`. Mounts are distinguished by
+//! mount ID, because a bind mount can have the same device number as the directory it covers.
 
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStringExt;
@@ -13,32 +13,32 @@ use nix::sys::statvfs::statvfs;
 
 use crate::files::{self, Error};
 
-/// As many links the kernel follows, too.
+/// Maximum number of symlinks to follow, the same as the kernel's limit.
 const LINKS_MAX: usize = 40;
 const BY_UUID: &str = "/dev/disk/by-uuid";
 
-/// Where a directory lies.
+/// The file system that holds a directory, and the directory's path within it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Volume {
-    /// The UUID of its file system; empty where the machine does not tell.
+    /// File system UUID, or empty if unavailable.
     pub uuid: String,
-    /// What the kernel calls the file system; 0 where it has no number of its own.
+    /// File system ID from `statvfs`, or 0 if it has none.
     pub id: u64,
-    /// What is mounted, such as `/dev/sda1` or `server:/export`.
+    /// Mount source, such as `/dev/sda1` or `server:/export`.
     pub source: String,
     /// The path within that file system.
     pub path: PathBuf,
 }
 
-/// Follows the links that `path` itself is, also where the last of them leads nowhere. Links above it
-/// are left as they are.
+/// Resolves `path` while it is itself a symlink, even if the last link is dangling. Symlinks among
+/// its ancestors are left as they are.
 pub fn follow(path: &Path) -> Result<PathBuf, Error> {
     let mut at = path.to_owned();
     for _ in 0..LINKS_MAX {
         match fs::read_link(&at) {
             Ok(to) => {
                 let to = files::parent(&at).join(to);
-                // Without the `..` of relative links, where that can be told.
+                // Remove the `..` components of relative links where possible.
                 at = match (fs::canonicalize(files::parent(&to)), to.file_name()) {
                     (Ok(above), Some(name)) => above.join(name),
                     _ => to,
@@ -53,7 +53,7 @@ pub fn follow(path: &Path) -> Result<PathBuf, Error> {
     Err(Error::new("follow", path, io::Error::from_raw_os_error(libc::ELOOP)))
 }
 
-/// The link on the way to `path` that leads nowhere, if there is one, and where it leads.
+/// Returns the dangling symlink among `path` and its ancestors, if any, and its target.
 pub fn dangling(path: &Path) -> Option<(PathBuf, PathBuf)> {
     path.ancestors().find_map(|at| {
         let to = fs::read_link(at).ok()?;
@@ -62,14 +62,14 @@ pub fn dangling(path: &Path) -> Option<(PathBuf, PathBuf)> {
     })
 }
 
-/// Whether something is mounted at this very directory: then it cannot be renamed, and what lies
-/// beside it lies elsewhere. `false` for what is not there.
+/// Checks whether `dir` is a mount point. A mount point cannot be renamed, and its siblings are on
+/// another mount. Returns `false` if `dir` does not exist.
 pub fn is_mount_point(dir: &Path) -> Result<bool, Error> {
     let Some(own) = mount_id(dir)? else { return Ok(false) };
     Ok(mount_id(&dir.join(".."))?.is_some_and(|above| above != own))
 }
 
-/// The mount that `path` is on; `None` where there is no such directory.
+/// Returns the ID of the mount that holds `path`, or `None` if there is no such directory.
 fn mount_id(path: &Path) -> Result<Option<u64>, Error> {
     let fail = |e| Error::new("look at", path, e);
     let flags = libc::O_PATH | libc::O_DIRECTORY;
@@ -86,7 +86,7 @@ fn mount_id(path: &Path) -> Result<Option<u64>, Error> {
     id.map(Some).ok_or_else(|| fail(io::ErrorKind::Unsupported.into()))
 }
 
-/// Where `path` lies, or would lie: also for a directory that is not there.
+/// Returns the volume that holds `path`, or would hold it if it does not exist.
 pub fn of(path: &Path) -> Result<Volume, Error> {
     let (above, rest) = existing(path)?;
     let fail = |e| Error::new("look at", path, e);
@@ -100,13 +100,14 @@ pub fn of(path: &Path) -> Result<Volume, Error> {
     Ok(Volume {
         uuid: uuid(&mount.source).unwrap_or_default(),
         id: found.filesystem_id(),
-        // Without the end that an empty rest leaves: it is compared as a text.
+        // Drop the trailing slash that an empty `rest` leaves, because the path is compared as a
+        // string.
         path: mount.root.join(within).join(rest).components().collect(),
         source: mount.source.to_string_lossy().into_owned(),
     })
 }
 
-/// The nearest directory upwards that is there, and what is missing below it.
+/// Splits `path` into its nearest existing ancestor and the missing remainder.
 fn existing(path: &Path) -> Result<(&Path, &Path), Error> {
     for above in path.ancestors() {
         match fs::metadata(above) {
@@ -118,7 +119,7 @@ fn existing(path: &Path) -> Result<(&Path, &Path), Error> {
     Err(Error::new("look at", path, io::ErrorKind::NotFound.into()))
 }
 
-/// The UUID of the file system on a device, by what udev has found.
+/// Looks up the UUID of a device's file system in udev's symlinks.
 fn uuid(source: &Path) -> Option<String> {
     let device = fs::metadata(source).ok()?.rdev();
     let known = fs::read_dir(BY_UUID).ok()?.filter_map(Result::ok);
@@ -126,28 +127,29 @@ fn uuid(source: &Path) -> Option<String> {
     same.next().map(|entry| entry.file_name().to_string_lossy().into_owned())
 }
 
-/// A line of the table of mounts.
+/// One line of `/proc/self/mountinfo`.
 #[derive(Debug, PartialEq, Eq)]
 struct Mount {
     id: u64,
-    /// What of the file system is mounted.
+    /// Root of the mount within its file system.
     root: PathBuf,
-    /// Where.
+    /// Mount point.
     point: PathBuf,
     source: PathBuf,
 }
 
-/// Parses `36 35 98:0 /mnt1 /mnt2 rw,noatime master:1 - ext3 /dev/root rw`. Total.
+/// Parses a line such as `36 35 98:0 /mnt1 /mnt2 rw,noatime master:1 - ext3 /dev/root rw`. Never
+/// panics.
 fn parse(line: &[u8]) -> Option<Mount> {
     let mut fields = line.split(|b| *b == b' ');
     let id = std::str::from_utf8(fields.next()?).ok()?.parse().ok()?;
     let (root, point) = (unescape(fields.nth(2)?), unescape(fields.next()?));
-    // Between them are optional fields.
+    // Skip the optional fields.
     fields.find(|field| *field == b"-")?;
     Some(Mount { id, root, point, source: unescape(fields.nth(1)?) })
 }
 
-/// Spaces and the like are written as `\040`.
+/// Decodes octal escapes, such as `\040` for a space.
 fn unescape(field: &[u8]) -> PathBuf {
     let mut out = Vec::with_capacity(field.len());
     let mut rest = field;

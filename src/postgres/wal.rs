@@ -1,7 +1,7 @@
-//! Names of WAL segments, and which timeline a position was written on.
+//! WAL segment file names, and the timeline on which an LSN was written.
 //!
-//! Owns the arithmetic of segment file names (PostgreSQL manual, section 30.6) and the rule that
-//! finds the *last WAL epoch* of a sealed standby from the files in `pg_wal`.
+//! File names follow the PostgreSQL manual, section 30.6. The timeline lookup determines a sealed
+//! standby's *last WAL epoch* from the files in `pg_wal`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -12,37 +12,25 @@ use quorate_types::{Lsn, Timeline};
 
 use crate::{files, history};
 
-/// Bytes of a WAL page. It is a compile-time option of PostgreSQL that no package changes.
+/// WAL page size in bytes. It is a compile-time option of PostgreSQL that no package changes.
 pub(super) const PAGE_BYTES: u64 = 8192;
-/// Bytes of the header of a segment's first page (`SizeOfXLogLongPHD`).
+/// Size in bytes of the header of a segment's first page (`SizeOfXLogLongPHD`).
 pub(super) const FIRST_HEADER_BYTES: u64 = 40;
 
-/// Why the timeline of a position is not known.
+/// Error from determining the timeline of an LSN.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// No segment in `pg_wal` has the bytes before the position.
     #[error("no WAL segment in {} holds the bytes before {lsn}", wal_dir.display())]
-    NoSegment {
-        /// `pg_wal`.
-        wal_dir: PathBuf,
-        /// The position.
-        lsn: Lsn,
-    },
-    /// A segment of a timeline is there, but not the timeline's history.
+    NoSegment { wal_dir: PathBuf, lsn: Lsn },
     #[error("WAL of timeline {timeline} is there, but not its history file")]
-    NoHistory {
-        /// The timeline.
-        timeline: Timeline,
-    },
-    /// A history file is not readable.
+    NoHistory { timeline: Timeline },
     #[error(transparent)]
     History(#[from] history::Error),
-    /// A file operation failed.
     #[error(transparent)]
     File(#[from] files::Error),
 }
 
-/// Whether PostgreSQL allows segments of this many bytes: a power of two, 1 MiB to 1 GiB.
+/// Checks whether `bytes` is a valid WAL segment size: a power of two from 1 MiB to 1 GiB.
 pub fn is_segment_size(bytes: u64) -> bool {
     bytes.is_power_of_two() && (1 << 20..=1 << 30).contains(&bytes)
 }
@@ -50,26 +38,25 @@ pub fn is_segment_size(bytes: u64) -> bool {
 /// One WAL segment of one timeline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Segment {
-    /// Its timeline.
     pub timeline: Timeline,
-    /// Its number: the position of its first byte divided by the size of segments.
+    /// Segment number: the LSN of the first byte divided by the segment size.
     pub number: u64,
 }
 
 impl Segment {
-    /// The segment of `timeline` that holds the byte at `lsn`. `segment_bytes` must satisfy
+    /// Returns the segment of `timeline` that contains `lsn`. `segment_bytes` must satisfy
     /// [`is_segment_size`].
     pub fn of(timeline: Timeline, lsn: Lsn, segment_bytes: u64) -> Self {
         Self { timeline, number: lsn.0 / segment_bytes.max(1) }
     }
 
-    /// The position of its first byte.
+    /// Returns the LSN of the segment's first byte.
     pub fn start(self, segment_bytes: u64) -> Lsn {
         Lsn(self.number.saturating_mul(segment_bytes))
     }
 
-    /// Its file name: 8 digits each of the timeline, the upper half of the position, and the
-    /// number within it.
+    /// Returns the file name: 8 hex digits each for the timeline, the upper 32 bits of the LSN, and
+    /// the segment's index within that range.
     pub fn file_name(self, segment_bytes: u64) -> String {
         let per_file = per_log_file(segment_bytes);
         let (high, low) = (self.number / per_file, self.number % per_file);
@@ -97,7 +84,7 @@ fn per_log_file(segment_bytes: u64) -> u64 {
     ((1 << 32) / segment_bytes.max(1)).max(1)
 }
 
-/// The segments in `pg_wal`.
+/// Lists the segments in `pg_wal`.
 pub fn segments(wal_dir: &Path, segment_bytes: u64) -> Result<BTreeSet<Segment>, files::Error> {
     let error = |e| files::Error::new("list", wal_dir, e);
     let mut found = BTreeSet::new();
@@ -108,17 +95,17 @@ pub fn segments(wal_dir: &Path, segment_bytes: u64) -> Result<BTreeSet<Segment>,
     Ok(found)
 }
 
-/// The timeline that wrote the last byte before `lsn`, on a server that has replayed exactly to
-/// `lsn` and takes no more WAL.
+/// Returns the timeline that wrote the last byte before `lsn`, on a server that has replayed
+/// exactly to `lsn` and receives no more WAL.
 ///
-/// It is the greatest timeline that has a segment with that byte and began before `lsn`. One that
-/// began at `lsn` or later has no byte below it: following a switch without having a record from
-/// behind it does not count. A segment counts only if the page is really in it: the name alone
-/// can be that of an old file which PostgreSQL keeps for later use.
+/// This is the highest timeline that began before `lsn` and has a segment with that byte. A
+/// timeline that began at or after `lsn` wrote nothing below it: following a timeline switch does
+/// not count until a later record is present. A segment counts only if it really contains the page,
+/// because the file may be a recycled one.
 pub fn newest_timeline_at(wal_dir: &Path, lsn: Lsn, segment_bytes: u64) -> Result<Timeline, Error> {
     let no_segment = || Error::NoSegment { wal_dir: wal_dir.to_owned(), lsn };
-    // Behind a boundary of segments replay can stand after the first page's header, before any
-    // record: then the segment before it counts, and the next need not even exist.
+    // Replay can stop just past a segment boundary, after the first page header and before any
+    // record. In that case the previous segment counts, and the next one need not exist.
     let beyond = lsn.0 % segment_bytes.max(1);
     let lsn = if beyond <= FIRST_HEADER_BYTES { Lsn(lsn.0 - beyond) } else { lsn };
     let Some(last) = lsn.0.checked_sub(1) else { return Err(no_segment()) };
@@ -129,7 +116,8 @@ pub fn newest_timeline_at(wal_dir: &Path, lsn: Lsn, segment_bytes: u64) -> Resul
     for (timeline, path) in found.iter().rev() {
         let start = match history::read(wal_dir, *timeline)? {
             Some(history) => history.start(),
-            // The first timeline of a cluster has none; an adopted one may have lost the old ones.
+            // A cluster's first timeline has no history file, and an adopted cluster may have lost
+            // old ones.
             None if found.keys().next() == Some(timeline) => Lsn(0),
             None => return Err(Error::NoHistory { timeline: *timeline }),
         };
@@ -146,10 +134,11 @@ pub fn newest_timeline_at(wal_dir: &Path, lsn: Lsn, segment_bytes: u64) -> Resul
     Err(no_segment())
 }
 
-/// Whether the segment file, which holds the byte at `last` as its own last one, ends with padding:
-/// behind a record that switches segments PostgreSQL (since 11) writes pages without a header. A
-/// timeline that began at `start` within this segment must have a record of its own there: its file
-/// begins as a copy of its parent's, and is empty behind that.
+/// Checks whether the segment whose final byte is at `last` ends with WAL switch padding. After a
+/// switch record, PostgreSQL 11 and later write pages without a header.
+///
+/// A timeline that began at `start` within this segment must have its own record there, because its
+/// file starts as a copy of the parent's and is empty after that.
 fn ends_with_a_switch(
     path: &Path,
     start: Lsn,
@@ -184,8 +173,8 @@ fn ends_with_a_switch(
     }
 }
 
-/// Whether the segment file has the page with the byte at `lsn`, by the address in the page's
-/// header (`XLogPageHeaderData.xlp_pageaddr`, eight bytes at offset 8, in the machine's order).
+/// Checks whether the segment file contains the page for `lsn`, using the address in the page
+/// header (`XLogPageHeaderData.xlp_pageaddr`: eight bytes at offset 8, in native byte order).
 fn holds_page(path: &Path, lsn: Lsn, segment_bytes: u64) -> Result<bool, Error> {
     let page = lsn.0 - lsn.0 % PAGE_BYTES;
     let mut address = [0; 8];
@@ -204,7 +193,7 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// A segment of 1 MiB whose pages up to `until` are written.
+    /// Creates a 1 MiB segment whose pages are written up to `until`.
     fn write(dir: &Path, timeline: u32, number: u64, until: Lsn) {
         let segment = Segment { timeline: Timeline(timeline), number };
         let file = File::create(dir.join(segment.file_name(MIB))).unwrap();
@@ -223,17 +212,18 @@ mod tests {
         let switch = Lsn(3 * MIB + 0x9000);
         write(dir, 1, 3, Lsn(4 * MIB));
         std::fs::write(dir.join("00000005.history"), format!("1\t{switch}\tx\n")).unwrap();
-        // Only the switch was seen: the new timeline has the segment, but no byte of its own.
+        // Only the timeline switch was seen: the new timeline has the segment, but no WAL of its
+        // own.
         write(dir, 5, 3, switch);
         assert_eq!(newest_timeline_at(dir, switch, MIB).unwrap(), Timeline(1));
-        // A record of it.
+        // The new timeline has a record.
         let record = Lsn(switch.0 + 0x100);
         assert_eq!(newest_timeline_at(dir, record, MIB).unwrap(), Timeline(5));
-        // A recycled file, whose name claims more than it has.
+        // A recycled file does not contain the page that its name suggests.
         let later = Lsn(3 * MIB + 0x20_000);
         assert_eq!(newest_timeline_at(dir, later, MIB).unwrap(), Timeline(1));
         assert!(matches!(newest_timeline_at(dir, Lsn(9 * MIB), MIB), Err(Error::NoSegment { .. })));
-        // At a boundary of segments the byte before it counts.
+        // At a segment boundary, the preceding byte counts.
         assert_eq!(newest_timeline_at(dir, Lsn(4 * MIB), MIB).unwrap(), Timeline(1));
         std::fs::remove_file(dir.join("00000005.history")).unwrap();
         assert!(matches!(
@@ -250,7 +240,7 @@ mod tests {
         for lsn in [4 * MIB, 4 * MIB + FIRST_HEADER_BYTES] {
             assert_eq!(newest_timeline_at(dir, Lsn(lsn), MIB).unwrap(), Timeline(1), "{lsn:x}");
         }
-        // A timeline that began there and has nothing of its own does not.
+        // A timeline that began in this segment and has no record of its own does not count.
         let start = Lsn(3 * MIB + 0x2000);
         std::fs::write(dir.join("00000005.history"), format!("1\t{start}\tx\n")).unwrap();
         write(dir, 5, 3, start);

@@ -1,9 +1,11 @@
-//! Tells an incomplete last WAL record from WAL that was written completely and cannot be replayed.
+//! Detects damaged WAL after the end of replay, as opposed to an incomplete last record.
 //!
-//! PostgreSQL treats both as the end of WAL. The first is normal after a crash and holds no acknowledged commit. The second
-//! (a damaged byte, a missing or truncated segment) can hide commits that this server has acknowledged.
+//! PostgreSQL treats both as the end of WAL. An incomplete record is normal after a crash and holds
+//! no acknowledged commit. Damage (a corrupt byte, a missing or truncated segment) can hide commits
+//! that this server has acknowledged.
 //!
-//! The check reads a few pages, however large the last record is, because it runs during every failover.
+//! The check reads a few pages, however large the last record is, because it runs during every
+//! failover.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -48,7 +50,7 @@ pub enum Damage {
     Truncated(PathBuf),
 }
 
-/// A standby that has stopped replaying and receives no WAL.
+/// End-of-WAL state of a standby that has stopped replaying and receives no WAL.
 #[derive(Debug, Clone, Copy)]
 pub struct Tail {
     /// Timeline of the last replayed record.
@@ -170,7 +172,8 @@ impl Reader {
         Ok(None)
     }
 
-    /// A short file of segment `number` or of the next one, which the last record may reach.
+    /// Returns the truncated file, if any, of segment `number` or of the next segment, which the
+    /// last record may reach.
     fn truncated(&self, number: u64) -> Option<PathBuf> {
         let is_short =
             |path: &&PathBuf| path.metadata().is_ok_and(|m| m.len() < self.segment_bytes);
@@ -185,8 +188,8 @@ impl Reader {
         self.segments.get(&number).is_some_and(|paths| paths.iter().all(is_older))
     }
 
-    /// The first intact record from `from` on that was written after the one at `start`. A record for which `skip` holds ends
-    /// the search in its segment.
+    /// Finds the first intact record at or after `from` that was written after the one at `start`.
+    /// A record for which `skip` holds ends the search in its segment.
     fn find_record(
         &self,
         start: u64,

@@ -1,29 +1,30 @@
-//! Why a server ended, by its own last words.
+//! Finds the FATAL or PANIC message that explains why a server exited, and classifies its cause.
 //!
-//! Owns the reading of PostgreSQL's log in each of its formats (manual, section 20.8), and whom a
-//! SQLSTATE blames (manual, appendix A). That is what counts, together with the kind of process that
-//! gave up: words change with versions, and are looked at only where no code was logged.
+//! Reads the server log in text, CSV and JSON format (PostgreSQL manual, section 20.8).
+//! Classification relies on the SQLSTATE (appendix A) and the backend type. Message text changes
+//! between versions, so it serves mainly as a fallback when no SQLSTATE was logged.
 
 use std::path::Path;
 
 use quorate_types::{ClusterName, MemberName};
 
-/// What tells a member's lines from those of other servers, which may log to the same directory.
+/// Returns the marker that distinguishes a member's log lines from those of other servers, which
+/// may log to the same directory.
 pub fn mark(cluster: &ClusterName, member: &MemberName) -> String {
     format!("quorate:{cluster}:{member}/")
 }
 
-/// What a server that did not start is told to begin its lines with: its mark, the kind of process
-/// and the SQLSTATE, which no other prefix has for certain.
+/// Returns the `log_line_prefix` used after a failed start. It has the member's marker, the backend
+/// type and the SQLSTATE, which another prefix may lack.
 pub fn telling_prefix(cluster: &ClusterName, member: &MemberName) -> String {
     format!("%m [%p] {}%b/%e ", mark(cluster, member))
 }
 
-/// Levels with which a server, or a part of it, gives up.
+/// Severities that terminate a process or the whole server.
 const LEVELS: [&str; 2] = ["FATAL", "PANIC"];
-/// Kinds of processes whose FATAL ends the server (`process_pm_child_exit` in PostgreSQL's source).
-/// That of every other ends nobody but itself: there are more of these in each version, and those of
-/// extensions have names of their own.
+/// Backend types whose FATAL error terminates the server (`process_pm_child_exit` in PostgreSQL's
+/// source). Any other process terminates only itself. Those cannot be listed: each version adds
+/// more, and extensions choose their own names.
 const THE_SERVER: [&str; 7] = [
     "postmaster",
     "startup",
@@ -33,7 +34,7 @@ const THE_SERVER: [&str; 7] = [
     "walsummarizer",
     "autovacuum launcher",
 ];
-/// What a client is told with FATAL, where neither process nor code was logged.
+/// FATAL messages that affect only one connection. Used when no backend type was logged.
 const OF_CLIENTS: [&str; 9] = [
     "the database system is",
     "administrator command",
@@ -42,11 +43,11 @@ const OF_CLIENTS: [&str; 9] = [
     "terminating ",
     "sorry, too many clients",
     "remaining connection slots",
-    // From 18 on it begins with who could not.
+    // Since PostgreSQL 18, this message starts with the receiver's name.
     "could not connect to the primary server",
     "could not receive data from WAL stream",
 ];
-/// What the machine says where no code was logged.
+/// Messages that indicate a problem with the host. Used when no SQLSTATE was logged.
 const OF_THE_MACHINE: [&str; 6] = [
     "No space left on device",
     "Disk quota exceeded",
@@ -56,43 +57,43 @@ const OF_THE_MACHINE: [&str; 6] = [
     "Input/output error",
 ];
 
-/// What is said of the directory of the WAL before anything is recovered.
+/// Messages about the WAL directory that are logged before recovery begins.
 const OF_PLACES: [&str; 2] = ["WAL directory", "missing directory"];
 
-/// What a process gave up with.
+/// A FATAL or PANIC entry from the server log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Words {
-    /// The message, with its detail and its hint, in one line.
+    /// The message with its detail and hint, on one line.
     pub text: String,
-    /// The SQLSTATE; empty where it was not logged.
+    /// The SQLSTATE, or empty if it was not logged.
     pub code: String,
-    /// The kind of process, such as `startup`; empty where it was not logged.
+    /// The backend type, such as `startup`, or empty if it was not logged.
     pub process: String,
-    /// Whether they bear the mark of the member that is asked about.
+    /// Whether the entry carries this member's log marker.
     pub own: bool,
 }
 
 impl Words {
-    /// Whether they prove that the data is at fault. What is not known proves nothing.
+    /// Checks whether the error proves that the data is damaged. An unknown error proves nothing.
     pub fn blame_the_data(&self) -> bool {
         let recovering = self.process == "startup";
         match self.code.as_str() {
             _ if !self.own => false,
-            // Damage that PostgreSQL itself calls by that name.
+            // `data_corrupted` and `index_corrupted`.
             "XX001" | "XX002" => true,
-            // Recovery has met what cannot be: no checkpoint, a page that is not there. A directory for
-            // WAL that cannot be used has no code of its own, and may only not be mounted.
+            // Recovery hit an internal error, such as a missing checkpoint or page. An unusable WAL
+            // directory has no SQLSTATE of its own and may merely be unmounted.
             "XX000" => recovering && !OF_PLACES.iter().any(|words| self.text.contains(words)),
             "58P01" => recovering && self.names_a_file_of_the_data(),
             _ => false,
         }
     }
 
-    /// Whether they tell of the machine, or of another server, and so neither of the data nor of the
+    /// Checks whether the cause is the host or another server, and thus neither the data nor the
     /// settings.
     pub fn blame_the_machine(&self) -> bool {
         match self.code.as_str() {
-            // Class 53: no disk, no memory, no files.
+            // Class 53 is "insufficient resources": disk space, memory or file descriptors.
             "" => OF_THE_MACHINE.iter().any(|words| self.text.contains(words)),
             "58030" | "F0001" | "55006" => true,
             code if code.starts_with("53") => true,
@@ -100,13 +101,13 @@ impl Words {
         }
     }
 
-    /// Files of the data are named from the data directory on; a directory of a tablespace, a
-    /// library or a certificate somewhere else has its whole path.
+    /// Checks whether the message names a file in the data directory. Those paths are relative,
+    /// whereas a tablespace directory, library or certificate elsewhere has an absolute path.
     fn names_a_file_of_the_data(&self) -> bool {
         self.text.split("ile \"").skip(1).any(|rest| !rest.starts_with('/'))
     }
 
-    /// Whether somebody gave up who takes the server with it.
+    /// Checks whether this error terminates the whole server.
     fn end_the_server(&self, level: &str) -> bool {
         if level == "PANIC" {
             return true;
@@ -114,7 +115,8 @@ impl Words {
         if !self.process.is_empty() {
             return THE_SERVER.contains(&self.process.as_str()) && !self.code.starts_with("57P");
         }
-        // Sessions: connections, logins, missing databases, too many, told to end.
+        // Session errors: connection, authorization, unknown database, operator intervention, too
+        // many connections.
         let of_clients = ["08", "28", "3D", "57P", "53300"];
         let absent = ["database \"", "role \""].iter().any(|what| self.text.starts_with(what));
         let by_a_session = of_clients.iter().any(|class| self.code.starts_with(class))
@@ -124,8 +126,8 @@ impl Words {
     }
 }
 
-/// The last words of a server in a part of its log; `None` where it has said none. The beginning of
-/// `text` may lie within a line. `mark` is that of the member ([`mark`]).
+/// Returns the last error in a server log excerpt that terminated the server, if any. `text` may
+/// start in the middle of a line. `mark` is the member's log marker.
 pub fn last(path: &Path, text: &str, mark: &str) -> Option<Words> {
     match path.extension().and_then(|e| e.to_str()) {
         Some("csv") => in_csv(text),
@@ -134,7 +136,7 @@ pub fn last(path: &Path, text: &str, mark: &str) -> Option<Words> {
     }
 }
 
-/// The level, with what is before and after it.
+/// Splits a FATAL or PANIC line into severity, prefix and message.
 fn given_up(line: &str) -> Option<(&'static str, &str, &str)> {
     LEVELS.into_iter().find_map(|level| {
         let (before, after) = line.split_once(&format!("{level}: "))?;
@@ -166,7 +168,7 @@ fn in_text(text: &str, mark: &str) -> Option<Words> {
     last
 }
 
-/// With detail and hint in the form of the text.
+/// Joins message, detail and hint in the style of the text log format.
 fn joined(message: &str, detail: &str, hint: &str) -> String {
     let mut text = message.to_owned();
     for (name, more) in [("DETAIL", detail), ("HINT", hint)] {
@@ -190,7 +192,7 @@ fn in_json(line: &str) -> Option<Words> {
     (LEVELS.contains(&level) && words.end_the_server(level)).then_some(words)
 }
 
-/// Columns of the format, from 0 (manual, section 20.8.4).
+/// Zero-based column numbers of the CSV log format (PostgreSQL manual, section 20.8.4).
 const SEVERITY: usize = 11;
 const STATE: usize = 12;
 const MESSAGE: usize = 13;
@@ -201,7 +203,7 @@ const PROCESS: usize = 23;
 fn in_csv(text: &str) -> Option<Words> {
     let mut last = None;
     let mut record = String::new();
-    // A field can hold line breaks: a record begins where a line begins with a date.
+    // Fields can contain line breaks, so a record starts at a line that begins with a date.
     for line in text.lines().chain([""]) {
         let date = line.get(..5).is_some_and(|year| {
             year.ends_with('-') && year.bytes().take(4).all(|b| b.is_ascii_digit())
@@ -233,7 +235,8 @@ fn in_record(record: &str) -> Option<Words> {
     words.end_the_server(level).then_some(words)
 }
 
-/// Fields are separated by commas; within quotes, which are doubled to be meant, these are text.
+/// Splits a CSV record into fields. Commas inside quotes are literal, and a doubled quote is a
+/// literal quote.
 fn fields(record: &str) -> Vec<String> {
     let (mut all, mut field, mut quoted) = (Vec::new(), String::new(), false);
     let mut chars = record.chars().peekable();

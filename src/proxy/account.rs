@@ -1,7 +1,8 @@
-//! What the proxy tells of its clients: how many there are, who waits, and whose session cannot go on at the next
+//! Client statistics: connection counts, waiting clients, and sessions that cannot migrate to a new
 //! primary.
 //!
-//! Each session notes how it is where that changes. Whoever asks reads that, and wakes nobody.
+//! Each session updates its own status when it changes. Readers use that status and never wake a
+//! session.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,77 +16,75 @@ use crate::place::Place;
 use crate::pool::Pools;
 use crate::sessions::{Sessions, lock};
 
-/// So many sessions are told of by name: those that cannot go on, and those whose transaction is the oldest.
+/// Maximum number of sessions reported individually: those that cannot migrate, and those with the
+/// oldest transactions.
 pub const TOLD_MAX: usize = 30;
 
 /// Why a session with outdated credentials cannot move to the next primary.
 const CREDENTIALS_OUTDATED: &str =
     "its password has changed or expired, so the proxy cannot log in for it again";
 
-/// What is counted from.
+/// Reference point for the timestamps in session statuses.
 static BEGUN: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// The clients of one cluster.
+/// Client statistics of one cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Account {
-    /// The cluster.
     pub cluster: String,
-    /// Clients by the port that they came by.
+    /// Number of clients per proxy port.
     pub clients: Vec<(&'static str, usize)>,
-    /// Those that wait for a server.
+    /// Number of clients waiting for a server.
     pub waiting: usize,
-    /// Servers that clients share: those at work, and those that are free.
+    /// Numbers of busy and idle pooled server connections.
     pub shared: (usize, usize),
-    /// Sessions that cannot go on at the next primary.
+    /// Number of sessions that cannot migrate to a new primary.
     pub bound: usize,
-    /// Sessions with something under way or bound, at most [`TOLD_MAX`]: the bound ones first, then the oldest.
+    /// Up to [`TOLD_MAX`] sessions that are active or cannot migrate. Those that cannot migrate
+    /// come first, then the oldest.
     pub sessions: Vec<Told>,
-    /// What has happened so far.
     pub tally: Tally,
-    /// How long open transactions get before a primary hands over.
+    /// Time that open transactions get to finish before a switchover.
     pub drain: Duration,
-    /// The epoch whose primary is to hand over, once no session needs it any more or that time is up.
+    /// Epoch of the primary that is being switched over. Set once no session needs that primary or
+    /// the drain timeout has expired.
     pub drained: Option<u64>,
 }
 
-/// What has happened to the clients of a cluster since the proxy began.
+/// Cumulative counts for a cluster's clients since the proxy started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// Sessions that went on at another primary.
+    /// Sessions that migrated to another primary.
     pub moved: u64,
-    /// Transactions that were lost with their primary, in sessions that went on.
+    /// Transactions lost with their primary, in sessions that survived.
     pub lost: u64,
-    /// Sessions that ended with their server.
+    /// Sessions terminated by the loss of their server.
     pub ended: u64,
-    /// Clients that were not let in.
+    /// Rejected clients.
     pub refused: u64,
 }
 
-/// One session.
+/// A session that is active or cannot migrate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Told {
-    /// Who it is.
     pub who: Who,
-    /// For how long something has been under way, in milliseconds; `None` for nothing.
+    /// Milliseconds for which a statement or transaction has been open. `None` if idle.
     pub open_ms: Option<u64>,
-    /// Why it cannot go on elsewhere; `None` where it can.
+    /// Why the session cannot migrate. `None` if it can.
     pub bound: Option<String>,
 }
 
-/// A client, for people.
+/// Identifies a client in reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Who {
-    /// By which port it came.
+    /// Name of the proxy port that the client connected to.
     pub port: &'static str,
-    /// Its user.
     pub user: String,
-    /// What it is called.
+    /// The client's `application_name`.
     pub application: String,
-    /// Where it is.
     pub address: IpAddr,
 }
 
-/// All that is known of the clients of a proxy.
+/// Handle for reading a proxy's statistics and administering its clients.
 #[derive(Clone)]
 pub struct Ledger {
     pub(crate) sessions: Arc<Sessions>,
@@ -96,14 +95,14 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Returns once there is something to tell that cannot wait: [`Account::drained`] has changed. Safe to cancel.
+    /// Waits until [`Account::drained`] changes, which must be reported without delay. Cancel safe.
     pub async fn news(&mut self) {
         if self.news.changed().await.is_err() {
             std::future::pending().await
         }
     }
 
-    /// What there is now, by cluster.
+    /// Returns the current statistics of each cluster.
     pub fn accounts(&self) -> Vec<Account> {
         let account = |place: &Arc<Place>| {
             let now = place.now();
@@ -119,12 +118,13 @@ impl Ledger {
     }
 }
 
-/// How a session is at the moment.
+/// Current status of a session, readable without waking it.
 #[derive(Debug, Default)]
 pub(crate) struct Note {
-    /// Since when something is under way, in milliseconds since [`BEGUN`] and one more; 0 for nothing.
+    /// Start of the open statement or transaction, as milliseconds since [`BEGUN`] plus one. 0 if
+    /// there is none.
     open: AtomicU64,
-    /// The same for a wait.
+    /// Start of the wait for a server, encoded the same way.
     waits: AtomicU64,
     bound: Mutex<Option<Box<str>>>,
     needs_primary: AtomicBool,
@@ -143,17 +143,17 @@ fn mark(since: &AtomicU64, is: bool) {
 }
 
 impl Note {
-    /// Whether something is under way.
+    /// Records whether a statement or transaction is open.
     pub(crate) fn open(&self, is_open: bool) {
         mark(&self.open, is_open);
     }
 
-    /// Whether it waits for a server.
+    /// Records whether the session is waiting for a server.
     pub(crate) fn waits(&self, waits: bool) {
         mark(&self.waits, waits);
     }
 
-    /// Why it cannot go on elsewhere.
+    /// Records why the session cannot migrate.
     pub(crate) fn bound(&self, why: Option<&str>) {
         let mut bound = lock(&self.bound);
         if bound.as_deref() != why {
@@ -171,8 +171,9 @@ impl Note {
         self.credentials_outdated.store(outdated, Ordering::Relaxed);
     }
 
-    /// Whether it could lose something if the primary stopped now. A session says that it could before it looks at
-    /// the gate, and the gate is closed before this is looked at: so one of the two sees the other.
+    /// Records whether the session could lose work if the primary stopped now. A session sets this
+    /// before it checks the switchover gate, and the gate is closed before this is read, so at
+    /// least one side sees the other.
     pub(crate) fn needs_primary(&self, needs: bool) {
         self.needs_primary.store(needs, Ordering::SeqCst);
     }
@@ -185,7 +186,8 @@ impl Note {
         self.waits.load(Ordering::Relaxed) != 0
     }
 
-    /// What is to be told of it, where that is anything.
+    /// Returns the age in milliseconds of the open statement or transaction, and why the session
+    /// cannot migrate.
     pub(crate) fn read(&self) -> (Option<u64>, Option<String>) {
         let open = Some(self.open.load(Ordering::Relaxed)).filter(|since| *since != 0);
         let outdated = self.credentials_outdated.load(Ordering::Relaxed);
@@ -194,7 +196,7 @@ impl Note {
         (open.map(|since| now().saturating_sub(since)), bound.map(str::to_owned))
     }
 
-    /// What the session is doing, and for how long it has been active or waiting.
+    /// Returns the session's state, and how long it has been active or waiting.
     pub(crate) fn state(&self) -> (ClientState, Duration) {
         let age = |since| Duration::from_millis(now().saturating_sub(since));
         match (self.waits.load(Ordering::Relaxed), self.open.load(Ordering::Relaxed)) {
@@ -210,7 +212,7 @@ impl Note {
     }
 }
 
-/// What happens, as it is counted.
+/// The live counters behind a cluster's cumulative counts.
 #[derive(Debug, Default)]
 pub(crate) struct Counts {
     pub(crate) moved: AtomicU64,
@@ -219,7 +221,6 @@ pub(crate) struct Counts {
     pub(crate) refused: AtomicU64,
 }
 
-/// One more.
 pub(crate) fn count(one: &AtomicU64) {
     one.fetch_add(1, Ordering::Relaxed);
 }
@@ -237,7 +238,7 @@ impl Counts {
 }
 
 impl Account {
-    /// Takes up one more session.
+    /// Adds a session to the statistics.
     pub(crate) fn add(&mut self, who: &Who, note: &Note) {
         match self.clients.iter_mut().find(|(port, _)| *port == who.port) {
             Some((_, clients)) => *clients += 1,
@@ -248,18 +249,18 @@ impl Account {
         self.bound += usize::from(bound.is_some());
         if open_ms.is_some() || bound.is_some() {
             self.sessions.push(Told { who: who.clone(), open_ms, bound });
-            // So that ten thousand of them need no room.
+            // Bound the memory use when there are thousands of sessions.
             if self.sessions.len() >= 4 * TOLD_MAX {
                 self.settle();
             }
         }
     }
 
-    /// Keeps what matters most.
+    /// Sorts the reported sessions by importance and drops the excess.
     pub(crate) fn settle(&mut self) {
         let order = |told: &Told| (told.bound.is_none(), std::cmp::Reverse(told.open_ms));
         self.sessions.sort_by_key(order);
-        // The oldest is there also where many are bound.
+        // Keep the oldest session even if many others cannot migrate.
         let oldest = self.sessions.iter().max_by_key(|told| told.open_ms).cloned();
         self.sessions.truncate(TOLD_MAX);
         if let Some(oldest) = oldest.filter(|oldest| !self.sessions.contains(oldest)) {

@@ -43,11 +43,8 @@ impl FromStr for ClientId {
 /// Selects clients or pools. Every field that is set has to match.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Filter {
-    /// The user.
     pub user: Option<String>,
-    /// The database.
     pub database: Option<String>,
-    /// One client.
     pub client: Option<ClientId>,
     /// The process ID of a backend, as in `pg_stat_activity`.
     pub backend_pid: Option<u32>,
@@ -68,40 +65,37 @@ impl Filter {
 /// A client that has logged in.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientInfo {
-    /// Its ID.
     pub id: ClientId,
     /// The process ID in its cancel key, by which [`crate::ServerInfo::client`] refers to it.
     pub key_pid: u32,
-    /// Its user, application, address, and the port of the proxy that it uses.
+    /// The client's user, application, address and proxy port.
     pub who: Who,
-    /// Its TCP port; 0 behind a load balancer.
+    /// The client's TCP port; 0 behind a load balancer.
     pub client_port: u16,
-    /// Its database.
     pub database: String,
-    /// Time since it logged in.
+    /// Time since login.
     pub age: Duration,
-    /// What it is doing.
     pub state: ClientState,
-    /// Time since it became active or began to wait; zero if it is idle.
+    /// Time since the client became active or began to wait; zero if idle.
     pub state_age: Duration,
-    /// Whether it uses transaction pooling.
+    /// Whether the client uses transaction pooling.
     pub pooled: bool,
     /// Whether its session state keeps a pooled connection from other clients.
     pub pinned: bool,
-    /// Why it cannot move to another server.
+    /// Why the session cannot migrate to another server.
     pub bound: Option<String>,
     /// The `host:port` of the server and the process ID of the backend that it is attached to.
     pub backend: Option<(String, u32)>,
 }
 
-/// What a client is doing.
+/// Activity state of a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientState {
-    /// It is outside a transaction.
+    /// Outside a transaction.
     Idle,
-    /// It runs a statement or has an open transaction.
+    /// Running a statement or inside a transaction.
     Active,
-    /// It waits for a server connection.
+    /// Waiting for a server connection.
     Waiting,
 }
 

@@ -1,5 +1,5 @@
-//! From a client's first byte to the packet by which it wants a session: whose connection a load balancer says it is,
-//! and whether it encrypts.
+//! Client handshake up to the startup message: PROXY protocol header, TLS negotiation, cancel
+//! requests and admission.
 
 use std::net::IpAddr;
 
@@ -23,57 +23,57 @@ use crate::settings::Network;
 use crate::tunnel::{self, Tunnel};
 use crate::wire::Wire;
 
-/// What holds for whoever arrives.
+/// Handshake settings for incoming client connections.
 #[derive(Debug)]
 pub(crate) struct Entrance {
-    /// What clients are shown who encrypt; without, none can.
+    /// Certificate presented to TLS clients. Without one, the proxy cannot terminate TLS.
     pub(crate) certificate: watch::Receiver<Option<Certificate>>,
-    /// Whether only they are let in.
+    /// Whether unencrypted connections are rejected.
     pub(crate) encryption_required: bool,
-    /// Load balancers that say whose connections they pass on.
+    /// Networks of load balancers that send a PROXY protocol header.
     pub(crate) balancers: Vec<Network>,
 }
 
-/// A client that has said what it wants, or has to hear why it gets nothing.
+/// A client after the handshake, with its request or the error to send to it.
 pub(crate) struct Arrived {
     pub(crate) client: Wire,
     pub(crate) wish: Result<Wish, Refusal>,
 }
 
-/// What a client wants.
+/// The kind of connection that a client requests.
 pub(crate) enum Wish {
-    /// A session.
+    /// A session that the proxy takes part in.
     Session(Start),
-    /// To speak to this server, which is ready for it, so that nobody else understands.
+    /// TLS passthrough to a server that is ready for the TLS handshake.
     Tunnel(Tunnel),
 }
 
-/// What a client wants next.
+/// Next step of the client handshake.
 enum Next {
-    /// A session.
+    /// Start a session.
     Start(Start),
-    /// To encrypt, by this certificate; at once, or after it has asked.
+    /// Terminate TLS with this certificate, either directly or after an SSLRequest.
     Encrypt(Certificate, Direct),
-    /// To encrypt with its server.
+    /// Pass TLS through to the server.
     Pass(Direct),
-    /// To be heard: its next packet says more.
+    /// Read the client's next packet.
     Say,
-    /// Nothing more.
+    /// Close the connection.
     Nothing,
 }
 
-/// Whether a client encrypts from its first byte on.
+/// Whether the client starts TLS with its first byte, without an SSLRequest.
 type Direct = bool;
 
-/// What a client has asked for: each way of encrypting can be asked for once.
+/// Encryption methods that the client has requested. Each may be requested once.
 #[derive(Debug, Default)]
 struct Asked {
     tls: bool,
     gss: bool,
 }
 
-/// Leads a client to its first packet, all within the time for a login. `None` where it wants no session, or
-/// was refused here.
+/// Runs the client handshake within the login timeout. Returns `None` if the client wants no
+/// session or has already been rejected.
 pub(crate) async fn arrive(
     mut client: Wire,
     port: &Port,
@@ -109,7 +109,8 @@ pub(crate) async fn arrive(
                     Ok(Some(tunnel)) => {
                         return Some(Arrived { client, wish: Ok(Wish::Tunnel(tunnel)) });
                     }
-                    // It may go on in clear text. The wait for a server was not its own.
+                    // The client may continue in plaintext. The wait for a server does not count
+                    // against its timeout.
                     Ok(None) => deadline = Instant::now() + port.login,
                     Err(Failure::Refused(refusal)) => {
                         return Some(Arrived { client, wish: Err(refusal) });
@@ -122,7 +123,7 @@ pub(crate) async fn arrive(
                 let greeted = timeout_at(deadline, client.encrypt(&certificate, direct)).await;
                 client = match greeted {
                     Ok(Ok(client)) => client,
-                    // It has heard that by TLS itself.
+                    // The TLS layer has already told the client.
                     Ok(Err(error)) => {
                         debug!(client = %connected.address, %error, "a client does not encrypt with us");
                         return None;
@@ -161,14 +162,15 @@ async fn admit(
         admission = hba::check_login(port, address, is_encrypted, start) => admission?,
         () = client.gone() => return Err(Failure::Gone),
     };
-    // The primary may stand in for a standby, and a standby may be promoted: a write must not work by chance.
+    // The primary may stand in for a standby, and a standby may be promoted. Writes must not
+    // succeed by accident.
     if port.only_reads() {
         start.only_read();
     }
     Ok(())
 }
 
-/// Finds the server that a client encrypts with, and tells it whether it can.
+/// Connects to a server for TLS passthrough, and tells the client whether TLS is available.
 async fn pass(
     client: &mut Wire,
     port: &Port,
@@ -194,7 +196,7 @@ fn passes(port: &Port) -> bool {
     port.place.settings.encryption == Encryption::Pass
 }
 
-/// What comes before the first packet.
+/// Handles what precedes the first packet: the PROXY header and direct TLS.
 async fn begin(client: &mut Wire, port: &Port, connected: &mut Connected) -> Result<Next, Refusal> {
     let (entrance, mut address) = (&port.entrance, connected.address);
     if entrance.balancers.iter().any(|network| network.has(address)) {
@@ -209,7 +211,7 @@ async fn begin(client: &mut Wire, port: &Port, connected: &mut Connected) -> Res
                     let there = header.len();
                     header.resize(there + more, 0);
                     if client.stream.read_exact(&mut header[there..]).await.is_err() {
-                        // Whoever only looks whether somebody is there says nothing.
+                        // Health checks connect and close without sending anything.
                         return Ok(Next::Nothing);
                     }
                 }
@@ -233,7 +235,7 @@ async fn begin(client: &mut Wire, port: &Port, connected: &mut Connected) -> Res
     }
 }
 
-/// Reads packets until something has to be done.
+/// Reads startup packets until one requires a further step.
 async fn open(
     client: &mut Wire,
     port: &Port,
@@ -253,7 +255,7 @@ async fn open(
             }
             Err(refusal) => return Err(refusal),
             Ok(Opening::Start(start)) => return Ok(Next::Start(start)),
-            // Most clients ask for this without encryption, whatever else they do.
+            // Most clients send cancel requests unencrypted, whatever their TLS settings.
             Ok(Opening::Cancel(key)) => {
                 if !port.sessions.cancel(&key).await {
                     neighbours::cancel(port, &key).await;
@@ -273,7 +275,7 @@ async fn open(
         let certificate = entrance.certificate.borrow().clone();
         let certificate = certificate.filter(|_| is_tls);
         let answer = if certificate.is_some() { b"S" } else { b"N" };
-        // What somebody else has put there in clear must not be taken for a word of the client.
+        // Plaintext injected by a third party must not be treated as coming from the client.
         let is_passed = is_tls && passes(port);
         if (certificate.is_some() || is_passed) && !client.rest.is_empty() {
             return Err(Refusal::protocol("received unencrypted data after SSL request"));

@@ -1,36 +1,35 @@
-//! What a load balancer says first of a connection that it passes on: whose it is (PROXY protocol 1 and 2, as the
-//! documentation of HAProxy defines it).
+//! PROXY protocol versions 1 and 2, by which a load balancer passes on the client's address.
+//! HAProxy's documentation defines the format.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// What the second form begins with.
 const BINARY: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
-/// Its beginning, with version, family and length.
+/// Size of the fixed part of a version 2 header: signature, version, family and length.
 const BINARY_HEAD: usize = 16;
-/// Longest header of that form: addresses, and room for what else a balancer tells.
+/// Maximum size of the variable part of a version 2 header: addresses and optional TLVs.
 const BINARY_MAX: usize = 4096;
-/// What the first form begins with.
 const TEXT: &[u8] = b"PROXY ";
-/// Longest line of that form.
+/// Maximum length of a version 1 line.
 const TEXT_MAX: usize = 107;
 
-/// What is known of a header by its beginning.
+/// Result of parsing a possibly incomplete PROXY header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Header {
-    /// At least so many bytes more belong to it.
+    /// At least this many more bytes are needed.
     Wants(usize),
-    /// That was all. Whose the connection is; `None` where it is the balancer's own, or where it does not know.
+    /// The client's address. `None` if the connection is the load balancer's own or the address is
+    /// unknown.
     Of(Option<IpAddr>),
-    /// This is none.
+    /// The bytes are not a valid header.
     None,
 }
 
-/// Whether the first four bytes of a connection begin a header.
+/// Checks whether the first four bytes of a connection start a PROXY header.
 pub(crate) fn begins(head: &[u8; 4]) -> bool {
     TEXT.starts_with(head) || BINARY.starts_with(head)
 }
 
-/// Reads a header. No byte is asked for that does not belong to it.
+/// Parses a header. Never asks for bytes beyond the header's end.
 pub(crate) fn read(bytes: &[u8]) -> Header {
     let begins = |form: &[u8]| form.starts_with(&bytes[..bytes.len().min(form.len())]);
     match bytes {
@@ -85,7 +84,7 @@ fn binary(bytes: &[u8]) -> Header {
         return Header::Wants(length - rest.len());
     }
     match (version, family) {
-        // The balancer speaks for itself: it looks whether somebody is there.
+        // The LOCAL command: a health check by the load balancer itself.
         (0x20, _) => Header::Of(None),
         (_, 0x11) => match rest.first_chunk::<12>().and_then(|both| both.first_chunk::<4>()) {
             Some(from) => Header::Of(Some(Ipv4Addr::from(*from).into())),
@@ -95,7 +94,7 @@ fn binary(bytes: &[u8]) -> Header {
             Some(from) => Header::Of(Some(Ipv6Addr::from(*from).into())),
             None => Header::None,
         },
-        // Neither TCP over IP nor anything that has an address for a log.
+        // Not TCP over IP, so there is no address to log.
         _ => Header::Of(None),
     }
 }
@@ -115,7 +114,7 @@ mod tests {
         Header::Of(Some(address.parse().unwrap()))
     }
 
-    /// Reads as a connection is read: only what is asked for.
+    /// Parses as on a real connection, supplying only the requested bytes.
     fn exactly(stream: &[u8]) -> (Header, usize) {
         let mut there = 0;
         loop {
@@ -142,7 +141,7 @@ mod tests {
             (second(0x21, 0x31, &[0; 216]), Header::Of(None)),
         ] {
             assert!(begins(header.first_chunk().unwrap()));
-            // What follows is the client's.
+            // The bytes after the header belong to the client.
             let stream = [&header[..], b"\0\0\0\x08\x04\xd2\x16\x2f"].concat();
             assert_eq!(exactly(&stream), (expected, header.len()), "{header:?}");
         }
@@ -172,7 +171,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 500, failure_persistence: None, ..<_>::default() })]
 
-        /// Whatever a stranger sends, it is read or refused within a bound, and nothing is asked for that follows.
+        /// Any input is accepted or rejected within a bounded length, without reading past the
+        /// header.
         #[test]
         fn any_beginning_is_read_or_refused(
             form in prop::sample::select(vec![&b""[..], b"PROXY ", b"PROXY TCP4 10.0.0.7 ", BINARY]),
@@ -186,7 +186,7 @@ mod tests {
             prop_assert!(there <= BINARY_HEAD + BINARY_MAX);
             match header {
                 Header::Wants(more) => prop_assert!(more > 0 && there + more > stream.len()),
-                // One byte less, and it would not have been all.
+                // With one byte less, the header is incomplete.
                 Header::Of(_) => prop_assert!(matches!(read(&stream[..there - 1]), Header::Wants(_))),
                 Header::None => {}
             }

@@ -1,7 +1,8 @@
-//! Certificates: the one that clients are shown who encrypt, and what a login is bound to.
+//! The proxy's TLS server certificate, and SCRAM channel binding.
 //!
-//! A login by SCRAM can be bound to the certificate that the client was shown (`tls-server-end-point`, RFC 5929,
-//! section 4): then nobody can stand between the two, whatever the client thinks of the certificate itself.
+//! A SCRAM login can be bound to the certificate that the client received (`tls-server-end-point`,
+//! RFC 5929, section 4). That prevents a man-in-the-middle attack even if the client does not
+//! verify the certificate.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,14 +15,14 @@ use tokio_rustls::rustls::server::NoServerSessionStorage;
 use tokio_rustls::rustls::{self, ServerConfig};
 use x509_cert::der::Decode as _;
 
-/// What clients name that encrypt from the first byte on (PostgreSQL manual, section 55.2.11).
+/// ALPN protocol name that direct TLS clients send (PostgreSQL manual, section 55.2.11).
 pub(crate) const PROTOCOL: &[u8] = b"postgresql";
 
-/// A certificate with its key, as clients are shown it.
+/// The certificate and private key with which the proxy accepts TLS clients.
 #[derive(Clone)]
 pub struct Certificate {
     pub(crate) acceptor: TlsAcceptor,
-    /// What logins are bound to.
+    /// The `tls-server-end-point` channel binding data.
     pub(crate) end_point: Option<Box<[u8]>>,
 }
 
@@ -32,10 +33,10 @@ impl fmt::Debug for Certificate {
 }
 
 impl Certificate {
-    /// Takes a certificate, with those that lead from it to its authority, and its key, both as PEM.
+    /// Parses a certificate chain and its private key from PEM.
     ///
     /// # Errors
-    /// What is wrong, as a clause. The key is never shown.
+    /// A clause that describes the problem. It never contains the key.
     pub fn read(chain: &str, key: &str) -> Result<Self, String> {
         let chain = CertificateDer::pem_slice_iter(chain.as_bytes()).collect::<Result<Vec<_>, _>>();
         let chain = chain.map_err(|_| "holds no certificate that can be read")?;
@@ -54,15 +55,15 @@ impl Certificate {
             error => format!("cannot be used: {error}"),
         })?;
         config.alpn_protocols = vec![PROTOCOL.to_vec()];
-        // As PostgreSQL: every connection is greeted anew, and nothing is remembered of it.
+        // Like PostgreSQL, disable session resumption: every connection does a full handshake.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         Ok(Self { acceptor: Arc::new(config).into(), end_point })
     }
 }
 
-/// What a login is bound to on a connection with this certificate: its digest, by the function that its signature
-/// has. `None` where PostgreSQL's clients know none either.
+/// Returns the channel binding data for a certificate: its digest under its signature's hash
+/// function. `None` if PostgreSQL clients cannot compute one either.
 pub(crate) fn end_point(certificate: &CertificateDer<'_>) -> Option<Box<[u8]>> {
     let read = x509_cert::Certificate::from_der(certificate).ok()?;
     match read.signature_algorithm.oid.to_string().as_str() {
@@ -97,7 +98,7 @@ mod tests {
         let (key, other) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
         let chain = signed_by(&key).pem();
         let (key, other) = (key.serialize_pem(), other.serialize_pem());
-        // Both may stand in one file.
+        // Certificate and key may share a file.
         let both = format!("For db.example.org\n{chain}{key}");
         assert!(Certificate::read(&chain, &key).is_ok() && Certificate::read(&both, &both).is_ok());
         for (chain, key, says) in [
@@ -118,7 +119,7 @@ mod tests {
         };
         assert_eq!(length(&rcgen::PKCS_ECDSA_P256_SHA256), Some(32));
         assert_eq!(length(&PKCS_ECDSA_P384_SHA384), Some(48));
-        // It has none of its own.
+        // Ed25519 has no separate hash function.
         assert_eq!(length(&PKCS_ED25519), None);
         assert_eq!(end_point(&CertificateDer::from(vec![0x30, 0])), None);
     }

@@ -65,13 +65,15 @@ const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(2), Duration
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the gate waits for the outcome of a cancel request before it tries a barrier too.
 const OUTCOME_TIMEOUT: Duration = Duration::from_millis(100);
-/// Minimum interval between cancel requests for one statement. Each of them closes the gate for everybody.
+/// Minimum interval between cancel requests for one statement. Each one closes the gate for all
+/// clients.
 const CANCEL_INTERVAL: Duration = Duration::from_secs(1);
 /// Replies are held for `wait_ms`, but at least this long: a short `wait_ms` must not end sessions during a barrier.
 const HOLD_TIMEOUT_MIN: Duration = Duration::from_secs(3);
 /// Maximum number of bytes held for one client.
 const HELD_MAX: usize = 64 * 1024;
-/// The same after a cancel request, whose outcome lies behind the rows that the server had already sent.
+/// Maximum number of bytes held after a cancel request, whose outcome follows the rows that the
+/// server had already sent.
 const HELD_AFTER_CANCEL_MAX: usize = 16 << 20;
 
 /// The function that warns of an interrupted wait. Unlike the text, it does not depend on `lc_messages`.
@@ -143,7 +145,7 @@ impl CommitGuard {
         self.epoch = epoch.filter(|_| !self.is_exempt).unwrap_or(NOT_GUARDED);
     }
 
-    /// Looks at a message from the server, before it is passed to [`Self::intercept`].
+    /// Inspects a message from the server, before it is passed to [`Self::intercept`].
     #[inline]
     pub(crate) fn observe(&mut self, tag: u8, body: &[u8]) {
         match tag {
@@ -187,7 +189,7 @@ impl CommitGuard {
         }
     }
 
-    /// The server has answered everything that was sent to it.
+    /// Records that the server has answered everything that was sent to it.
     #[inline]
     pub(crate) fn settle(&mut self) {
         match &self.cancel {
@@ -202,14 +204,14 @@ impl CommitGuard {
         self.cancel.is_some()
     }
 
-    /// The cancel request has interrupted no commit.
+    /// Releases the hold of a cancel request that interrupted no commit.
     fn dismiss_cancel(&mut self) {
         if let Some(cancel) = self.cancel.take() {
             self.gate().dismiss(cancel.hold);
         }
     }
 
-    /// The cancel request may have interrupted a commit.
+    /// Requires a barrier for a cancel request that may have interrupted a commit.
     fn abandon_cancel(&mut self) {
         if let Some(cancel) = self.cancel.take() {
             self.require_barrier(Some(cancel.hold));
@@ -232,8 +234,8 @@ impl CommitGuard {
         hold
     }
 
-    /// The connection broke while a commit may have been waiting. PostgreSQL sends no error when it terminates such a
-    /// backend, and `client_min_messages` can suppress the warning.
+    /// Records that the connection broke while a commit may have been waiting. PostgreSQL sends no
+    /// error when it terminates such a backend, and `client_min_messages` can suppress the warning.
     pub(crate) fn backend_lost(&mut self) {
         let hold = self.cancel.take().map(|cancel| cancel.hold);
         self.require_barrier(hold);
@@ -308,7 +310,8 @@ impl CommitGuard {
         self.held = None;
     }
 
-    /// The client cancels a statement whose replies are held. It waits for them only a moment longer.
+    /// Handles a cancel request for a statement whose replies are held, by shortening the wait for
+    /// them.
     pub(crate) fn cancel_held(&mut self) {
         if let Some(held) = self.held.take() {
             let deadline = held.deadline.min(Instant::now() + COMMIT_TIMEOUT);
@@ -360,7 +363,7 @@ impl CommitGuard {
         Ok(())
     }
 
-    /// Waits until the backend is not waiting for standbys, and returns what it does then.
+    /// Waits until the backend is no longer waiting for standbys, and returns its activity.
     async fn await_commit(&self, address: &str, pid: u32) -> Result<Activity, Refusal> {
         let inspector = Inspector::new(&self.connector, address, self.epoch);
         let mut activity = inspector.activity(pid).await;

@@ -31,7 +31,7 @@ pub(crate) struct RoleId {
 #[derive(Debug, Default)]
 pub(crate) struct CredentialRegistry(Mutex<BTreeMap<RoleId, Weak<RoleCredentials>>>);
 
-/// What a password was checked against.
+/// The server that a password was verified against.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum CheckedBy {
     /// Another server, which may be ahead of the local member. Such keys are not lent to other sessions: a client
@@ -40,11 +40,11 @@ pub(crate) enum CheckedBy {
     LocalMember,
 }
 
-/// What the sessions of one role share.
+/// Credentials shared by the sessions of one role.
 #[derive(Debug)]
 pub(crate) struct RoleCredentials {
     id: RoleId,
-    /// The newest last. They do not refer back to this value.
+    /// Proved keys, newest last. They do not refer back to this value.
     proved: Mutex<Vec<(Keys, CheckedBy)>>,
     is_outdated: AtomicBool,
     sessions: Mutex<Vec<Weak<Control>>>,

@@ -1,22 +1,8 @@
-//! The process `hanode proxy`: leads clients to the right PostgreSQL, and learns where that is as any other
-//! client of the control API.
+//! The `hanode proxy` process: runs the proxy, and keeps its routes current as an ordinary client
+//! of the control API.
 //!
-//! Owns its start and end, and the way from a status to routes. Imports the client, the configuration and the
-//! crate of the proxy. It has no secret of the control plane, and nothing that a node needs to renew a lease or
-//! to fence runs in it. It talks over real sockets only, so it uses tokio directly.
-//!
-//! ```text
-//!   isolation   whether a primary on this node is cut off
-//!   learn       follows the status of the leader
-//!   tell        tells the leader what clients there are
-//!   commands    executes the leader's administrative commands
-//!   listing     converts pools, clients and servers to messages of the API
-//!   open_files  raises the limit on open files
-//!   certificate what clients are shown who encrypt, and who vouches for servers
-//!   translate   from a status to routes
-//!   turn        one process after the other on the same ports
-//!   reload      the same on a host without a node
-//! ```
+//! It holds no control plane secret, and nothing that a node needs for lease renewal or fencing
+//! runs in it. It uses only real sockets, so it calls tokio directly.
 
 #![allow(clippy::disallowed_methods)]
 
@@ -46,67 +32,62 @@ use certificate::Vouches;
 
 pub use turn::{LockError, PID_FILE};
 
-/// Longest wait for one answer of the control plane.
+/// Timeout for one control API request.
 const ANSWER: Duration = Duration::from_secs(2);
-/// How long a proxy that follows another one waits for news before it takes the ports.
+/// Maximum time that a successor waits for its first routes before it takes over the ports.
 const NEWS: Duration = Duration::from_secs(2);
-/// The file in the data directory of a node with the certificate that it makes for its proxy, and the key.
+/// File in the node's data directory with the certificate and key that the node generates for its
+/// proxy.
 pub const CERTIFICATE: &str = "proxy.pem";
-/// The file beside it with the certificates of those who vouch for servers.
+/// File in the same directory with the CA certificates that verify servers.
 pub const AUTHORITY: &str = "proxy.authority.pem";
-/// The user that the password file of a member is for.
+/// The user that a member's password file is for.
 const SUPERUSER: &str = "postgres";
-/// Where memory runs out, the proxy ends before anything that a lease needs.
+/// Under memory pressure, the proxy is killed before any process that a lease depends on.
 const OOM_SCORE: &str = "500";
 
-/// Why a proxy does not run.
+/// Error from starting the proxy process.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The file is that of a node without a proxy.
     #[error("{}: has no section [proxy]: add one, with [[proxy.cluster]]", file.display())]
-    NoProxy {
-        /// The file.
-        file: PathBuf,
-    },
-    /// The control plane cannot be asked.
+    NoProxy { file: PathBuf },
+    /// The control API client cannot be created.
     #[error(transparent)]
     Client(#[from] quorate_client::Error),
-    /// The key is none.
+    /// The API token or the CA certificate is invalid.
     #[error("key or authority: {0}")]
     Key(String),
-    /// A reload would replace a proxy that knows the way by one that does not.
+    /// A reload would replace a proxy that has routes with one that has none.
     #[error("endpoints: no leader there says where the servers are: correct them, or reload later")]
     NoRoutes,
-    /// Ports or threads.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// The proxy before it.
+    /// The handover from the previous proxy failed.
     #[error(transparent)]
     Lock(#[from] LockError),
-    /// Signals cannot be received.
     #[error("signals cannot be received: {0}")]
     Signals(std::io::Error),
 }
 
-/// What a proxy is told before it starts.
+/// Startup configuration of the proxy process.
 #[derive(Debug)]
 pub struct Task {
     settings: Settings,
     client: Client,
-    /// What the control plane calls this proxy.
+    /// Name under which the proxy reports to the control plane.
     name: String,
-    /// The certificate that clients are shown, and its key.
+    /// Files of the certificate presented to clients, and of its key.
     certificate: Option<Tls>,
     authority: Option<Vouches>,
-    /// Where the process that has the ports writes its number, where one follows the other.
+    /// PID file of the process that owns the ports, if handover uses one.
     turn: Option<PathBuf>,
 }
 
 impl Task {
-    /// On a host without a node.
+    /// Builds the configuration for a standalone proxy, on a host without a node.
     ///
     /// # Errors
-    /// The key is none.
+    /// The API token is invalid.
     pub fn of_host(host: &ProxyHost) -> Result<Self, Error> {
         let holder = host.key.as_ref().map(|key| Holder::new(key.key.trim(), &key.authority));
         let holder = holder.transpose().map_err(|error| Error::Key(error.to_string()))?;
@@ -118,14 +99,15 @@ impl Task {
         Ok(Self { settings, client, name, certificate, authority, turn: None })
     }
 
-    /// On a node. It asks through the socket of the node, where no key is needed; while the daemon is away it
-    /// asks the controllers, which may answer.
+    /// Builds the configuration for a node's proxy. It uses the node's Unix socket, which needs no
+    /// token. While the daemon is down it tries the controllers, which may or may not accept it.
     ///
     /// # Errors
-    /// The node has no proxy.
+    /// The node has no `[proxy]` section.
     pub fn of_node(config: &Config) -> Result<Self, Error> {
         let no_proxy = || Error::NoProxy { file: config.file.clone() };
-        // Every member has the verifiers of all users; that of this node tells them through its socket.
+        // Every member has the SCRAM verifiers of all users, so they are read from the local member
+        // through its socket.
         let verifiers = |cluster: &quorate_config::ProxyCluster| {
             let member = config.members.iter().find(|member| member.cluster == cluster.name)?;
             Some(Source {
@@ -187,17 +169,17 @@ fn settings(
     }
 }
 
-/// Runs until it is told to end: SIGTERM lets clients go on that are there, SIGINT does not. SIGHUP
-/// reloads one that is without a node.
+/// Runs the proxy until a signal stops it. SIGTERM lets existing sessions finish; SIGINT terminates
+/// them. SIGHUP reloads a standalone proxy.
 ///
 /// # Errors
-/// It could not start.
+/// The proxy could not start.
 pub async fn run(task: Task) -> Result<(), Error> {
     let Task { settings, client, name, certificate, authority, turn } = task;
     let mut terminate = signal(SignalKind::terminate()).map_err(Error::Signals)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(Error::Signals)?;
     let mut hangup = signal(SignalKind::hangup()).map_err(Error::Signals)?;
-    // On a node it is the daemon that starts the next one.
+    // On a node, the daemon starts the successor.
     let program = std::env::current_exe().ok().filter(|_| turn.is_none());
     raise_oom_score();
     open_files::raise_limit(&settings);
@@ -206,7 +188,8 @@ pub async fn run(task: Task) -> Result<(), Error> {
     tokio::spawn(learn::follow(client.clone(), routes, found));
     let shared = turn.is_some() || reload::follows();
     if shared {
-        // Whoever has the ports now knows the way: they change hands once this one knows it too.
+        // The current owner of the ports has routes, so take over only once this process has them
+        // too.
         if tokio::time::timeout(NEWS, told.changed()).await.is_err() && turn.is_none() {
             return Err(Error::NoRoutes);
         }

@@ -1,4 +1,5 @@
-//! Bytes on their way from one side to the other: the room to read them into, and what was not taken yet.
+//! I/O buffers for relaying: a per-thread read buffer, and a write buffer for bytes that the peer
+//! has not accepted yet.
 
 use std::cell::RefCell;
 use std::io;
@@ -8,15 +9,15 @@ use std::task::{Context, Poll, ready};
 use quorate_pgwire::frames::WHOLE_MAX;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// How much is read at a time, at least.
+/// Minimum buffer space available for one read, in bytes.
 const READ: usize = 56 * 1024;
 
 thread_local! {
-    /// One for all sessions of a thread: each uses it only while it is looked after.
+    /// Read buffer shared by all sessions of a thread. A session uses it only while being polled.
     pub(crate) static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; WHOLE_MAX + READ]);
 }
 
-/// Reads what somebody has said. It is an error that they have gone.
+/// Reads into `buffer`. End of stream is an error.
 pub(crate) fn read<S: AsyncRead + Unpin>(
     from: &mut S,
     cx: &mut Context<'_>,
@@ -30,7 +31,7 @@ pub(crate) fn read<S: AsyncRead + Unpin>(
     }
 }
 
-/// What the other side has not taken yet.
+/// Bytes that the peer has not accepted yet.
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
     pub(crate) bytes: Vec<u8>,
@@ -38,7 +39,6 @@ pub(crate) struct Backlog {
 }
 
 impl Backlog {
-    /// Begins with this.
     pub(crate) fn of(bytes: Vec<u8>) -> Self {
         Self { bytes, taken: 0 }
     }
@@ -47,12 +47,12 @@ impl Backlog {
         self.bytes.is_empty()
     }
 
-    /// What is still to be taken.
+    /// Returns the bytes still to be written.
     pub(crate) fn left(&self) -> &[u8] {
         self.bytes.get(self.taken..).unwrap_or_default()
     }
 
-    /// Sends what waits. Ready once all of it is taken.
+    /// Writes the buffered bytes. Ready once all are written and flushed.
     pub(crate) fn flush<S: AsyncWrite + Unpin>(
         &mut self,
         to: &mut S,
@@ -68,7 +68,7 @@ impl Backlog {
         Pin::new(to).poll_flush(cx)
     }
 
-    /// Sends more, after what waits.
+    /// Writes `bytes` after any buffered ones, and buffers what cannot be written now.
     pub(crate) fn send<S: AsyncWrite + Unpin>(
         &mut self,
         bytes: &[u8],
@@ -87,7 +87,7 @@ impl Backlog {
         }
         self.bytes.extend_from_slice(&bytes[taken..]);
         if self.is_empty() {
-            // What is not flushed now is when the task is woken for it.
+            // If the flush is pending, it completes when the task is woken.
             let _ = Pin::new(to).poll_flush(cx)?;
         }
         Ok(())

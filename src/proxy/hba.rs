@@ -1,13 +1,9 @@
-//! Enforces `pg_hba.conf` for a client's own address and encryption. The server sees only those of the proxy.
+//! Enforces `pg_hba.conf` for a client's own address and encryption. The server sees only those of
+//! the proxy.
 //!
-//! ```text
-//!   source      the rules of the local member, or of the control plane
-//!   rules       the parser
-//!   pattern     regular expressions
-//!   network     interfaces and host names
-//!   matching    which rule applies to a connection
-//!   admission   what that rule demands of the login
-//! ```
+//! The rules come from the local member or the control plane. The submodules parse them, evaluate
+//! regular expressions, interfaces and host names, find the rule that applies to a connection, and
+//! determine the authentication that it requires.
 
 mod admission;
 mod matching;
@@ -31,12 +27,12 @@ use crate::opening::Start;
 use crate::place::Now;
 use crate::session::{Port, nobody};
 
-/// Where a client is.
+/// Network addresses of a client.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ClientAddress {
-    /// Its own address, as a load balancer reports it if there is one.
+    /// The client's own address, as reported by the load balancer if there is one.
     pub(crate) address: IpAddr,
-    /// The other end of the proxy's socket.
+    /// The peer address of the proxy's socket.
     pub(crate) peer: IpAddr,
 }
 
@@ -52,8 +48,8 @@ pub(crate) async fn check_login(
     Admission::decide(rules, &origin(port, client, is_encrypted), login).await
 }
 
-/// Checks a client that wants to encrypt with the server, so that its user and database stay unknown. `Ok(false)` if
-/// its rules admit only unencrypted connections.
+/// Checks a TLS passthrough client, whose user and database the proxy cannot see. Returns
+/// `Ok(false)` if its rules admit only unencrypted connections.
 pub(crate) async fn check_tunnel(port: &Port, client: ClientAddress) -> Result<bool, Refusal> {
     let Some(rules) = rules_for(port, client).await? else { return Ok(true) };
     // A member's file begins with Quorate's rules for replication and rewind, which admit every address.
@@ -120,7 +116,7 @@ fn origin(port: &Port, client: ClientAddress, is_encrypted: bool) -> Origin {
     Origin::new(client.address, is_encrypted, host)
 }
 
-/// The rules to enforce for a client; `None` if the server's own check is all there is.
+/// Returns the rules to enforce for a client, or `None` if only the server's own check applies.
 async fn rules_for(port: &Port, client: ClientAddress) -> Result<Option<Arc<Rules>>, Refusal> {
     let place = &port.place;
     let is_loopback = |address: IpAddr| address.to_canonical().is_loopback();

@@ -1,25 +1,25 @@
-//! How old what a standby shows is: the time since the primary was where the standby is now.
+//! Estimates a standby's replay lag as the time since the primary was at the standby's replay LSN.
 
 use std::collections::VecDeque;
 
-/// How many positions of the primary are remembered. Of more, every second one is forgotten.
+/// Maximum number of samples of the primary's LSN. Above that, every second sample is dropped.
 const SEEN_MAX: usize = 256;
 
-/// Positions of the primary, with the time at which each was seen last.
+/// Samples of the primary's LSN, each with the time at which it was last observed.
 #[derive(Debug, Default)]
 pub struct Lag {
     seen: VecDeque<(u64, u64)>,
 }
 
 impl Lag {
-    /// The primary has written its log up to `position` at `now_ms`, on any clock that does not step.
+    /// Records that the primary had written WAL up to `lsn` at `now_ms`, on any monotonic clock.
     pub fn note(&mut self, now_ms: u64, position: u64) {
         match self.seen.back_mut() {
             Some((at, last)) if *last == position => {
                 *at = now_ms;
                 return;
             }
-            // Another primary, whose log goes on from an earlier place.
+            // A new primary, whose WAL continues from an earlier LSN.
             Some((_, last)) if *last > position => self.seen.clear(),
             _ => {}
         }
@@ -33,10 +33,11 @@ impl Lag {
         }
     }
 
-    /// How old what a standby shows is at `now_ms`, in milliseconds, that has replayed up to `position`.
-    /// It is the older end of what is possible. `None` before the primary was seen.
+    /// Returns an upper estimate, in milliseconds, of the lag at `now_ms` of a standby that has
+    /// replayed up to `lsn`. `None` until the primary has been sampled.
     pub fn of(&self, now_ms: u64, position: u64) -> Option<u64> {
-        // The first position that it lacks was written after the one before it was seen last.
+        // The first LSN that the standby lacks was written after the previous sample was last
+        // observed.
         let lacks = self.seen.iter().position(|(_, p)| *p > position);
         match lacks {
             None => self.seen.back().map(|_| 0),
@@ -65,7 +66,7 @@ mod tests {
         assert_eq!(lag.of(5000, 200), Some(2000));
         assert_eq!(lag.of(5000, 150), Some(4000));
         assert_eq!(lag.of(5000, 1), Some(4000));
-        // After a failover the log may go on from an earlier place.
+        // After a failover, WAL may continue from an earlier LSN.
         lag.note(6000, 250);
         assert_eq!(lag.of(6000, 250), Some(0));
     }

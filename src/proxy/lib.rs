@@ -1,59 +1,28 @@
-//! The way of clients to the right PostgreSQL: ports that lead to the primary of the moment, or to a
-//! standby.
+//! PostgreSQL proxy and connection pooler: routes clients to the current primary or to a standby.
 //!
-//! Owns the sessions of clients from their first byte on. It is told where the servers are, as one value
-//! that is watched ([`Routes`]), and knows nothing of who tells it: a crate of its own, which has no other
-//! part of the product.
+//! The crate handles each client session from its first byte. It learns the server addresses from
+//! one watched value ([`Routes`]), does not know who supplies it, and depends on no other part of
+//! the product.
 //!
-//! ```text
-//!   routes      who may serve whom: pure functions of what is known
-//!   lag         how late a standby is, by positions that were seen
-//!   settings    what the operator wants
-//!   balancer    what a load balancer says of a connection
-//!   certificate what clients are shown, and what a login is bound to
-//!   account     what is told of the clients
-//!   admin       lists clients and pools, terminates clients, pauses databases
-//!   usage       statistics per user and database
-//!   arrival     from a client's first byte to its first packet
-//!   opening     the first packet of a client
-//!   flow        bytes on their way from one side to the other
-//!   frames      the messages after it, read in place
-//!   talk        what a session waits for, by the messages that passed
-//!   refusal     what a client is told, in PostgreSQL's own form
-//!   stream      one connection, plain or encrypted
-//!   reach       the way to servers
-//!   wire        whole messages, as long as a login lasts
-//!   login       from a server that was chosen to a session that works
-//!   role        what a server is by its own word
-//!   protocol    the names of message types
-//!   hba         pg_hba.conf, applied to the client's own address and encryption
-//!   login_log   the log line for a refused login
-//!   credentials the SCRAM keys that the sessions of a role share
-//!   scram       both ends of a login by password, without the password
-//!   verifiers   what PostgreSQL keeps of the passwords
-//!   relay       the bytes of a session, both ways
-//!   tunnel      the same where a client encrypts with its server
-//!   own_query   the proxy's own queries on a client's dedicated connection
-//!   commit_guard holds back commits that the synchronous standbys have not flushed
-//!   sql         the SQL lexer
-//!   setting_names the custom settings that a statement names
-//!   touch       which statements may change what a session is
-//!   state       what a session has, and how another server gives it the same
-//!   prepared    the one statement that has prepared something, out of a longer text
-//!   moving      from one primary to the next
-//!   pool        servers that many clients share, each for the time of a transaction
-//!   positions   how far each server is, so that nobody sees an older state than before
-//!   reads       which statements a standby can carry out
-//!   session     the life of a session
-//!   admin       the commands of `hactl proxy`
-//!   usage       statistics per user and database
-//!   sessions    all of them: limits, keys for cancelling, news
-//!   neighbours  proxies of before a reload, which still have clients
-//!   place       what is known of one cluster now, and the gate of a switchover
-//!   proxy       ports and threads
-//! ```
+//! The modules cover:
+//!
+//! - Listeners and threads, settings, per-cluster state, and the gate that holds clients during a
+//!   switchover.
+//! - Routing: choice of a server, its role, standby lag, read/write splitting, and LSN tracking so
+//!   that a client never reads an older state than before.
+//! - Client handshake: PROXY protocol, TLS and TLS passthrough, the startup packet, and
+//!   `pg_hba.conf` applied to the client's own address.
+//! - Authentication: both sides of SCRAM without the password, verifier lookup, and keys shared
+//!   between the sessions of a role.
+//! - Wire protocol: message framing, buffering, transaction state, error responses and the relay.
+//! - Session migration to a new primary: the SQL lexer, tracking of session state and prepared
+//!   statements, and restoring them.
+//! - Transaction pooling.
+//! - The commit guard, which holds back commits that the synchronous standbys have not flushed.
+//! - Administration: client limits, cancel keys, statistics, the `hactl proxy` commands, and
+//!   proxies from before a reload that still have clients.
 
-// Real sockets and real time: the simulator has no clients.
+// The proxy uses real sockets and real time, because the simulator has no clients.
 #![allow(clippy::disallowed_methods)]
 
 mod account;

@@ -1,9 +1,10 @@
-//! From a server that was chosen to a session that works.
+//! Authentication of a client at the chosen server, up to the first ReadyForQuery.
 //!
-//! The server decides who may come in, and how. Where it asks for SCRAM and the verifier of the user is known, the
-//! proxy lets the client in by that, and logs in for it: it can do so again at the next primary. Otherwise client
-//! and server speak to each other, and the proxy passes it on. What the server says of itself after that is judged
-//! before the client hears that it is in.
+//! The server decides who may log in, and how. If it requests SCRAM and the user's verifier is
+//! known, the proxy authenticates the client with the verifier and logs in on its behalf, which it
+//! can repeat at the next primary. Otherwise the proxy relays the exchange between client and
+//! server. The server's reported role is checked before the client is told that the login
+//! succeeded.
 
 use std::fmt;
 use std::time::Duration;
@@ -26,7 +27,8 @@ use crate::wire::Wire;
 pub(crate) use crate::login_log::log_refusal;
 pub(crate) use crate::role::{Role, columns};
 
-/// Numbers of questions at a login (PostgreSQL manual, section 55.7, AuthenticationSASL and following).
+/// Authentication request codes (PostgreSQL manual, section 55.7, AuthenticationSASL and
+/// following).
 const OK: u32 = 0;
 const PASSWORD: u32 = 3;
 const MD5: u32 = 5;
@@ -39,16 +41,16 @@ const ROLE_OID: &str = "SET LOCAL statement_timeout = 0; SET TRANSACTION ISOLATI
                         SELECT pg_catalog.to_regrole(pg_catalog.quote_ident(session_user))::pg_catalog.oid";
 const ROLE_OID_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why there is no session yet.
+/// Reason why a login produced no session.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// The client has gone.
+    /// The client disconnected.
     Gone,
-    /// The server cannot be had. The client has not heard of it: another one can be tried.
+    /// The server is unavailable. The client has not been told, so another server can be tried.
     Elsewhere(String),
-    /// The server has refused the client, in these words.
+    /// The server rejected the client with this ErrorResponse.
     Words(Vec<u8>),
-    /// The client has to be told this.
+    /// The proxy rejects the client with this error.
     Refused(Refusal),
 }
 
@@ -72,35 +74,35 @@ impl From<Refusal> for Failure {
     }
 }
 
-/// A server that has let the client in. The client does not know it yet.
+/// A server connection that is authenticated for a client. The client has not been told yet.
 #[derive(Debug)]
 pub(crate) struct Entered {
     pub(crate) server: Wire,
-    /// By what the server knows the session, for cancelling.
+    /// The server's cancel key for the session.
     pub(crate) key: Option<Key>,
-    /// That the client is in.
+    /// The final authentication messages for the client, ending with AuthenticationOk.
     pub(crate) okay: Vec<u8>,
-    /// What the client is to be told after that, but for its key and that the server is ready.
+    /// Messages to send to the client after those, except BackendKeyData and ReadyForQuery.
     pub(crate) greeting: Vec<u8>,
-    /// What the server is by its own word.
+    /// The role that the server reports.
     pub(crate) role: Role,
-    /// What is enough to log in for the client elsewhere.
+    /// SCRAM keys with which the proxy can log in for the client at another server.
     pub(crate) keys: Option<Keys>,
 }
 
-/// The number in an authentication request.
+/// Returns the code of an authentication request.
 fn request(tag: u8, message: &[u8]) -> Option<u32> {
     let number = message.get(HEAD..)?.first_chunk::<4>()?;
     (tag == b'R').then(|| u32::from_be_bytes(*number))
 }
 
-/// Whether this one is among the ways to log in that a server offers.
+/// Checks whether an AuthenticationSASL message offers the mechanism `wanted`.
 fn offers(message: &[u8], wanted: &str) -> bool {
     let mut names = message.get(HEAD + 4..).unwrap_or_default().split(|b| *b == 0);
     names.any(|name| name == wanted.as_bytes())
 }
 
-/// An offer of SCRAM to a client, bound where it can be.
+/// Builds an AuthenticationSASL message that offers SCRAM, and also channel binding if `is_bound`.
 fn offer(is_bound: bool) -> Vec<u8> {
     let names = match is_bound {
         true => vec![scram::BOUND_NAME, scram::NAME],
@@ -110,20 +112,23 @@ fn offer(is_bound: bool) -> Vec<u8> {
     message(b'R', &[&SASL.to_be_bytes()[..], &names.collect::<Vec<_>>().concat(), b"\0"].concat())
 }
 
-/// Whether a server says that it starts or ends, and not that this client may not come in.
+/// Checks whether an error means that the server is starting or shutting down, rather than
+/// rejecting this client.
 fn is_passing(error: &[u8]) -> bool {
     matches!(field(error, b'C'), Some("57P01" | "57P02" | "57P03"))
 }
 
-/// What a client has proved, and what it is to be told of that once it is in.
+/// The keys that a client has proved, and the final SASL message to send once the server accepts
+/// the login.
 #[derive(Debug)]
 pub(crate) struct Proved {
     keys: Keys,
     last: Vec<u8>,
 }
 
-/// Lets a client in at a server that has its first packet. A client that has `proved` who it is does not hear of a server that goes away
-/// after that: it is let in at another one.
+/// Authenticates a client at a server that has received its startup message. Once the client has
+/// `proved` its identity, a server failure stays hidden from it and the login can continue at
+/// another server.
 pub(crate) async fn enter(
     client: &mut Wire,
     mut server: Wire,
@@ -147,7 +152,7 @@ pub(crate) async fn enter(
         }
     };
     if start.replication != Replication::No {
-        // It goes on from where it was, which only its client knows.
+        // A replication connection cannot migrate, because only its client knows where to resume.
         entered.keys = None;
     }
     if let Some(keys) = entered.keys.take_if(|keys| keys.role.is_none()) {
@@ -159,7 +164,8 @@ pub(crate) async fn enter(
     Ok(entered)
 }
 
-/// Whether a server answers the startup message with anything but AuthenticationOk. The answer stays unread.
+/// Checks whether a server answers the startup message with anything but AuthenticationOk. The
+/// answer stays unread.
 async fn asks_for_password(server: &mut Wire) -> Result<bool, Failure> {
     let mut read = Vec::new();
     loop {
@@ -296,7 +302,7 @@ impl ClientLogin<'_> {
         let question = message(backend::AUTHENTICATION, &PASSWORD.to_be_bytes());
         self.client.send(&question).await.map_err(|_| Failure::Gone)?;
         let (answer, asked) = (answer(self.client).await?, asked.clone());
-        // That takes milliseconds, in which others wait.
+        // Key derivation takes milliseconds and would block other sessions.
         let derive =
             move || Keys::of_password(answer.split(|b| *b == 0).next().unwrap_or_default(), &asked);
         let Ok(Ok(keys)) = tokio::task::spawn_blocking(derive).await else {
@@ -325,7 +331,8 @@ impl ClientLogin<'_> {
             let said = tokio::select! {
                 said = server.message() => said,
                 answer = answer(self.client), if awaits_answer => {
-                    // If that fails the server may have said why.
+                    // If the send fails, the server may already have sent an error that explains
+                    // it.
                     let _ = server.send(&message(frontend::PASSWORD, &answer?)).await;
                     awaits_answer = false;
                     continue;
@@ -352,8 +359,8 @@ impl ClientLogin<'_> {
     }
 }
 
-/// Has a client prove by its verifier who it is. Returns what it is to be told of that once it is in, and what the
-/// proxy logs in by for it.
+/// Authenticates a client against its SCRAM verifier. Returns the final SASL message, to be sent
+/// once the login succeeds, and the keys with which the proxy logs in for it.
 pub(crate) async fn prove_to_us(
     client: &mut Wire,
     start: &Start,
@@ -389,8 +396,8 @@ async fn exchange(
     Ok((last, keys))
 }
 
-/// Which way to log in a client has chosen, and its first message (PostgreSQL manual, section 55.7,
-/// SASLInitialResponse).
+/// Parses a SASLInitialResponse into the chosen mechanism and the client-first message (PostgreSQL
+/// manual, section 55.7).
 fn chosen(answer: &[u8]) -> (String, String) {
     let mut parts = answer.splitn(2, |b| *b == 0);
     let mut part = || parts.next().unwrap_or_default();
@@ -398,7 +405,7 @@ fn chosen(answer: &[u8]) -> (String, String) {
     (String::from_utf8_lossy(name).into_owned(), String::from_utf8_lossy(first).into_owned())
 }
 
-/// What a client answers to a question of its login.
+/// Reads the body of the client's response to an authentication request.
 async fn answer(client: &mut Wire) -> Result<Vec<u8>, Failure> {
     let (tag, mut answer) = client.message().await.map_err(|_| Failure::Gone)?;
     match tag {
@@ -452,20 +459,20 @@ async fn role_oid(server: &mut Wire) -> Result<u32, Failure> {
     oid.and_then(|oid| oid.parse().ok()).ok_or_else(|| failed("the role was dropped"))
 }
 
-/// By what the proxy logs in.
+/// Credentials with which the proxy logs in.
 pub(crate) enum Secret {
-    /// What a client has proved.
+    /// SCRAM keys that a client has proved.
     Keys(Keys),
-    /// A password of its own.
+    /// The proxy's own password.
     Password(String),
 }
 
-/// A server has gone away, and another one can be tried.
+/// Maps a lost server connection to a failure that allows trying another server.
 pub(crate) fn gone(error: std::io::Error) -> Failure {
     Failure::Elsewhere(format!("it went away: {error}"))
 }
 
-/// A server that may be anybody's.
+/// Returns the failure for a server whose identity cannot be verified.
 fn stranger() -> Failure {
     let text = "its certificate is not by the authority of the control plane, and the login cannot be bound to it";
     Failure::Elsewhere(text.to_owned())
@@ -475,13 +482,13 @@ fn unknown() -> Failure {
     Failure::Elsewhere("its way to log in is not SCRAM-SHA-256".to_owned())
 }
 
-/// Logs in at a server that has the first packet. Returns its word that the user is in.
+/// Logs in at a server that has received the startup message. Returns its AuthenticationOk.
 pub(crate) async fn log_in<S>(server: &mut Wire<S>, secret: &Secret) -> Result<Vec<u8>, Failure>
 where
     S: AsyncRead + AsyncWrite + Known + Unpin,
 {
     let (guest, asked) = match hear(server).await? {
-        // It trusts this user.
+        // The server trusts this user.
         (OK, okay) if server.stream.is_trusted() => return Ok(okay),
         (OK, _) => return Err(stranger()),
         (SASL, offered) if offers(&offered, scram::NAME) => shake(server, &offered).await?,
@@ -497,7 +504,7 @@ where
     let_in(server).await
 }
 
-/// What it means that a server refuses a client that has proved who it is, or is about to.
+/// Classifies a server's ErrorResponse during login. Transient errors allow trying another server.
 fn refused(words: Vec<u8>) -> Failure {
     match is_passing(&words[HEAD..]) {
         true => Failure::Elsewhere(Failure::Words(words).to_string()),
@@ -505,7 +512,7 @@ fn refused(words: Vec<u8>) -> Failure {
     }
 }
 
-/// The next question of a login: its number, and all of it.
+/// Reads the next authentication request. Returns its code and the whole message.
 async fn hear<S>(server: &mut Wire<S>) -> Result<(u32, Vec<u8>), Failure>
 where
     S: AsyncRead + AsyncWrite + Known + Unpin,
@@ -530,7 +537,8 @@ where
     }
 }
 
-/// After the offer of the server: the first messages of both. The login is bound to the connection where it can be.
+/// Exchanges the client-first and server-first SCRAM messages after the server's offer. Uses
+/// channel binding if possible.
 async fn shake<S>(server: &mut Wire<S>, offered: &[u8]) -> Result<(Guest, ServerFirst), Failure>
 where
     S: AsyncRead + AsyncWrite + Known + Unpin,
@@ -549,7 +557,7 @@ where
     Ok((guest, asked))
 }
 
-/// Proves what `keys` are, and has the server prove that it knows them.
+/// Sends the client proof for `keys` and verifies the server's signature.
 async fn prove<S>(
     server: &mut Wire<S>,
     guest: Guest,
@@ -567,16 +575,17 @@ where
     }
 }
 
-/// What it means that a server goes away which has let the client in.
+/// Returns a mapping from a connection loss during login to a failure.
 fn lost(has_proved: bool) -> impl Fn(std::io::Error) -> Failure {
     move |error| {
         let why = format!("it went away during the login: {error}");
-        // Whoever was let in by the server itself would have to begin anew.
+        // A client that the server authenticated directly would have to start over.
         if has_proved { Failure::Elsewhere(why) } else { Refusal::nobody(why).into() }
     }
 }
 
-/// Listens to what the server says of itself. `okay` has its word that the client is in.
+/// Reads the server's startup messages up to ReadyForQuery, and determines its role. `okay`
+/// contains the AuthenticationOk.
 async fn settle(
     mut server: Wire,
     start: &Start,

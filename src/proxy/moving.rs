@@ -1,13 +1,12 @@
-//! From one primary to the next: a session goes on there, and a client that has nothing under way does not notice.
+//! Session migration: moves a session to the new primary, without an idle client noticing.
 //!
-//! The proxy logs in for the client, and gives the new session what the old one had. What cannot be had there ends
-//! the session, and the client is told what it was.
+//! The proxy logs in for the client and restores the session state. If some state cannot be
+//! restored, the session is terminated with an error that names it.
 //!
-//! ```text
-//!   nothing under way                     it goes on
-//!   an open transaction                   it is lost (40001), and the session goes on
-//!   a commit, or a statement by itself    nobody can say what became of it (08007), and the session ends
-//! ```
+//! - An idle session continues.
+//! - An open transaction is lost (40001), and the session continues.
+//! - A commit or autocommit statement in flight has an unknown outcome (08007), and the session is
+//!   terminated.
 
 use std::time::Duration;
 
@@ -26,16 +25,17 @@ use crate::session::{At, Baggage, Port, Session, nobody};
 use crate::settings::Kind;
 use crate::state::State;
 
-/// Pause before a new primary is tried again.
+/// Delay before retrying a new primary.
 const PAUSE: Duration = Duration::from_millis(20);
-/// How long it may take until it is known here why a server ends a session in order. Without any such news
-/// somebody wanted this one to end.
+/// How long to wait for a routing change that explains why a server terminated a session cleanly.
+/// Without one, the session was terminated on purpose.
 const NEWS: Duration = Duration::from_millis(1500);
-/// Longest time for a login, and for giving the new session what the old one had.
+/// Timeout for logging in at the new primary and restoring the session state.
 const ARRIVE: Duration = Duration::from_secs(10);
 
-/// Takes a session to the next primary. `is_over` where its epoch is known to be over; else its server has gone, or
-/// says that it ends the session. `None` where it has ended, and the client was told.
+/// Migrates a session to the next primary. `is_over` means that its epoch is known to be over.
+/// Otherwise its server has disconnected or is terminating the session. Returns `None` if the
+/// session has ended, after notifying the client.
 pub(crate) async fn go_on(mut session: Session, port: &Port, is_over: bool) -> Option<Session> {
     session.open.control.note.needs_primary(false);
     let words = session.relay.last_words().to_vec();
@@ -68,7 +68,8 @@ pub(crate) async fn go_on(mut session: Session, port: &Port, is_over: bool) -> O
         return None;
     }
     if is_unexplained && loss.is_some() {
-        // A primary that stops was to hand over, or its epoch ends now. One that sent no error has crashed.
+        // If the primary is stopping, a switchover or the end of its epoch is about to be reported.
+        // A primary that sent no error has crashed.
         let deadline = Instant::now() + if said.is_empty() { port.wait } else { NEWS };
         let is_terminated = async {
             match &session.baggage {
@@ -131,7 +132,7 @@ async fn end_with_unknown_outcome(session: Session, port: &Port) {
     end(session, port, Refusal::unknown(text).encode(), None).await;
 }
 
-/// What is known to keep a session from going on elsewhere.
+/// Returns the known reason why a session cannot migrate, if any.
 pub(crate) fn bound<'a>(session: &'a Session, port: &Port) -> Option<&'a str> {
     let Some(baggage) = &session.baggage else {
         return Some(match port.kind {
@@ -146,7 +147,8 @@ pub(crate) fn bound<'a>(session: &'a Session, port: &Port) -> Option<&'a str> {
     }
 }
 
-/// What keeps a session from going on elsewhere now.
+/// Returns why a session cannot migrate right now, including state changes that were not captured
+/// yet.
 fn obstacle(session: &Session, port: &Port) -> Option<String> {
     match bound(session, port) {
         Some(why) => Some(why.to_owned()),
@@ -155,7 +157,7 @@ fn obstacle(session: &Session, port: &Port) -> Option<String> {
     }
 }
 
-/// Ends a session in the words of its server, or in our own where there are none.
+/// Terminates a session with its server's error, or with the proxy's own if the server sent none.
 async fn end(session: Session, port: &Port, words: Vec<u8>, obstacle: Option<String>) {
     count(&port.place.counts.ended);
     let words = match obstacle {
@@ -177,7 +179,8 @@ async fn end(session: Session, port: &Port, words: Vec<u8>, obstacle: Option<Str
     session.relay.end(&words).await;
 }
 
-/// Logs in at the next primary, and makes the session the same there. `None` for an error where the client has gone.
+/// Logs in at the next primary and restores the session there. `Err(None)` means that the client
+/// has disconnected.
 async fn arrive(session: &mut Session, port: &Port, loss: Loss) -> Result<(), Option<Refusal>> {
     let deadline = port.deadline();
     let mut last = None;
@@ -187,7 +190,7 @@ async fn arrive(session: &mut Session, port: &Port, loss: Loss) -> Result<(), Op
             () = session.relay.client_gone() => return Err(None),
         };
         let Some((server, epoch)) = found else { return Err(Some(nobody(port, last))) };
-        // A few at a time: a new primary has enough to do.
+        // Limit concurrent logins, because a new primary is already busy.
         let Ok(_turn) = port.place.turns.acquire().await else { return Err(None) };
         let Some(baggage) = &session.baggage else { return Err(None) };
         let enters = timeout(ARRIVE, enter(port, &server.address, baggage, loss));
@@ -222,7 +225,8 @@ async fn arrive(session: &mut Session, port: &Port, loss: Loss) -> Result<(), Op
     }
 }
 
-/// Logs in at a server, and gives the new session what the old one had. With what the client is to be told.
+/// Logs in at one server and restores the session state. Also returns the messages to send to the
+/// client.
 async fn enter(
     port: &Port,
     address: &str,

@@ -1,7 +1,11 @@
-//! The other proxies that have clients of the same port. After a reload the one before goes on for its own: their requests
-//! to cancel a query come to the one that has the port now, and what they write is to be seen by the clients of both.
+//! Coordination between proxy processes that have clients of the same port.
 //!
-//! Each proxy has a socket that is named after the port. A newcomer connects to all that are there, and stays connected.
+//! After a reload, the old proxy keeps serving its existing clients. Their cancel requests arrive
+//! at the new proxy, which now owns the port, and their writes must be visible to the clients of
+//! both.
+//!
+//! Each proxy listens on a Unix socket named after the port. A new proxy connects to all existing
+//! ones and stays connected.
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,12 +24,12 @@ use crate::opening::{Key, Opening};
 use crate::session::{PAUSE, Port};
 use crate::wire::Wire;
 
-/// Longest time for a request, with the cancelling itself.
+/// Timeout for forwarding a cancel request, including the cancellation itself.
 const REQUEST: Duration = Duration::from_secs(4);
-/// Most proxies of one port: each reload leaves one for as long as it has clients.
+/// Maximum number of proxies per port. Each reload leaves one behind for as long as it has clients.
 const PROXIES_MAX: usize = 256;
 
-/// Whether other proxies serve clients of a cluster's ports.
+/// Tracks whether other proxies serve clients of a cluster's ports.
 #[derive(Debug, Default)]
 pub(crate) struct Company {
     came: AtomicUsize,
@@ -33,14 +37,15 @@ pub(crate) struct Company {
 }
 
 impl Company {
-    /// `None` while one does; else how many have.
+    /// Returns how many siblings have come and gone, or `None` while one is still connected.
     pub(crate) fn over(&self) -> Option<usize> {
         let left = self.left.load(Ordering::SeqCst);
         (self.came.load(Ordering::SeqCst) == left).then_some(left)
     }
 }
 
-/// In the abstract namespace, so that it goes with its process.
+/// Creates a socket and its address. The address is in the abstract namespace, so it disappears
+/// with the process.
 fn name(address: SocketAddr, number: usize) -> io::Result<(Socket, SockAddr)> {
     let socket = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)?;
     Ok((socket, SockAddr::unix(format!("\0quorate-proxy-{address}-{number}"))?))
@@ -55,13 +60,15 @@ fn connect(address: SocketAddr) -> Vec<OwnedFd> {
     (0..PROXIES_MAX).filter_map(connect).collect()
 }
 
-/// Anybody may use such a name. Keys are for the processes of one user.
+/// Accepts a connection only if the peer runs as the same OS user. Any process can use an abstract
+/// socket name, and cancel keys must not reach other users.
 fn of_ours(stream: io::Result<UnixStream>) -> Option<Wire<UnixStream>> {
     let (stream, (own, _other)) = (stream.ok()?, UnixStream::pair().ok()?);
     (stream.peer_cred().ok()?.uid() == own.peer_cred().ok()?.uid()).then(|| Wire::of(stream))
 }
 
-/// Makes itself known to those that are there. What is returned answers them, as long as the proxy runs.
+/// Connects to the existing siblings and listens for new ones. The returned future serves them for
+/// as long as the proxy runs.
 pub(crate) fn join(port: Arc<Port>) -> io::Result<impl Future<Output = ()>> {
     let before = connect(port.address);
     port.place.company.came.fetch_add(before.len(), Ordering::SeqCst);
@@ -89,7 +96,8 @@ pub(crate) fn join(port: Arc<Port>) -> io::Result<impl Future<Output = ()>> {
     })
 }
 
-/// A neighbour has a query cancelled, or says nothing for as long as it lives.
+/// Serves one sibling connection, which either carries a cancel request or stays idle until the
+/// sibling exits.
 async fn hear(stream: io::Result<UnixStream>, port: Arc<Port>) {
     if let Some(mut neighbour) = of_ours(stream)
         && let Ok(Ok(Opening::Cancel(key))) = neighbour.opening().await
@@ -99,12 +107,13 @@ async fn hear(stream: io::Result<UnixStream>, port: Arc<Port>) {
     port.place.company.left.fetch_add(1, Ordering::SeqCst);
 }
 
-/// Has the proxy cancel a query that gave this key. Returns once that is done, or cannot be.
+/// Forwards a cancel request to the siblings, one of which may have issued `key`. Returns once that
+/// has completed or failed.
 pub(crate) async fn cancel(port: &Port, key: &Key) {
     let ask = async |stream: OwnedFd| {
         let mut neighbour = of_ours(UnixStream::from_std(stream.into()))?;
         neighbour.send(&key.request()).await.ok()?;
-        // It hangs up when it is done.
+        // The sibling closes the connection when it is done.
         neighbour.stream.read_u8().await.ok()
     };
     if port.place.company.over().is_none() {

@@ -1,7 +1,8 @@
-//! The first packet of a client (PostgreSQL manual, section 55.2.1).
+//! Startup packets: StartupMessage, SSLRequest, GSSENCRequest and CancelRequest (PostgreSQL manual,
+//! section 55.2.1).
 //!
-//! It has no byte that says what it is: its length and a number come first. Whoever sends it is a
-//! stranger, so its length is bounded, as PostgreSQL does it.
+//! A startup packet has no type byte; it begins with its length and a code. The sender is
+//! unauthenticated, so the length is limited as in PostgreSQL.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -12,34 +13,34 @@ use quorate_pgwire::refusal::Refusal;
 
 use crate::hba::Admission;
 
-/// Longest packet that is taken, in bytes (`MAX_STARTUP_PACKET_LENGTH` in PostgreSQL's `pqcomm.h`).
+/// Maximum packet length in bytes (`MAX_STARTUP_PACKET_LENGTH` in PostgreSQL's `pqcomm.h`).
 pub(crate) const LENGTH_MAX: usize = 10_000;
-/// Length and number.
+/// Size of the length and code fields.
 pub(crate) const HEAD: usize = 8;
 
 const CANCEL: u32 = (1234 << 16) | 5678;
 const TLS: u32 = (1234 << 16) | 5679;
 const GSS: u32 = (1234 << 16) | 5680;
 
-/// What a client begins with.
+/// The first packet that a client sends.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Opening {
-    /// It asks whether it may encrypt with TLS.
+    /// SSLRequest.
     Tls,
-    /// It asks whether it may encrypt with GSSAPI.
+    /// GSSENCRequest.
     Gss,
-    /// It wants a query of another connection to end.
+    /// CancelRequest for a query on another connection.
     Cancel(Key),
-    /// It wants a session.
+    /// StartupMessage.
     Start(Start),
 }
 
-/// By what a session is known to whoever wants to cancel its query.
+/// Identifies a session in a cancel request.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Key {
-    /// The number of the process, as clients see it.
+    /// The process ID that the client sees.
     pub(crate) pid: u32,
-    /// What only the client knows. Four bytes, and more from protocol 3.2 on.
+    /// The secret key: four bytes, or more since protocol 3.2.
     pub(crate) secret: Vec<u8>,
 }
 
@@ -50,19 +51,19 @@ impl fmt::Debug for Key {
 }
 
 impl Key {
-    /// The key in the content of a message `BackendKeyData`.
+    /// Parses the body of a BackendKeyData message.
     pub(crate) fn read(body: &[u8]) -> Option<Self> {
         let (pid, secret) = body.split_first_chunk::<4>()?;
         let fits = (4..=256).contains(&secret.len());
         fits.then(|| Self { pid: u32::from_be_bytes(*pid), secret: secret.to_vec() })
     }
 
-    /// The same as a message.
+    /// Encodes the key as a BackendKeyData message.
     pub(crate) fn encode(&self) -> Vec<u8> {
         quorate_pgwire::frames::message(b'K', &[&self.pid.to_be_bytes()[..], &self.secret].concat())
     }
 
-    /// The packet that cancels the query of this session.
+    /// Encodes a CancelRequest for this session.
     pub(crate) fn request(&self) -> Vec<u8> {
         let length = (HEAD + 4 + self.secret.len()) as u32;
         [&length.to_be_bytes()[..], &CANCEL.to_be_bytes(), &self.pid.to_be_bytes(), &self.secret]
@@ -70,18 +71,17 @@ impl Key {
     }
 }
 
-/// The startup message.
+/// A parsed StartupMessage.
 #[derive(Debug, Clone)]
 pub(crate) struct Start {
     /// The message for the server. No parameter occurs twice in it.
     pub(crate) raw: Vec<u8>,
-    /// The user.
     pub(crate) user: String,
-    /// Whether the connection is for replication, and not for a database as well.
+    /// The replication mode that the client requests.
     pub(crate) replication: Replication,
-    /// Whether the client says itself that it only reads by default.
+    /// Whether the message sets `default_transaction_read_only`.
     pub(crate) reads_only: bool,
-    /// What the client's rule in `pg_hba.conf` demands of its login.
+    /// Authentication that the client's `pg_hba.conf` rule requires.
     pub(crate) admission: Admission,
 }
 
@@ -105,7 +105,7 @@ impl Start {
         &[]
     }
 
-    /// The value of one of its parameters; empty where it is not there.
+    /// Returns the value of a startup parameter, or an empty string if it is absent.
     pub(crate) fn parameter(&self, wanted: &str) -> String {
         String::from_utf8_lossy(self.bytes_of(wanted)).into_owned()
     }
@@ -120,13 +120,14 @@ impl Start {
         (user, if database.is_empty() { user } else { database })
     }
 
-    /// The database, which is called like the user unless it is named.
+    /// Returns the database name, which defaults to the user name.
     pub(crate) fn database(&self) -> String {
         let named = Some(self.parameter("database")).filter(|name| !name.is_empty());
         named.unwrap_or_else(|| self.user.clone())
     }
 
-    /// Has its transactions only read, also at a primary, unless the client says otherwise.
+    /// Makes transactions read-only by default, even on a primary, unless the client has set that
+    /// default itself.
     pub(crate) fn only_read(&mut self) {
         if !std::mem::replace(&mut self.reads_only, true) {
             self.raw.pop();
@@ -137,18 +138,18 @@ impl Start {
     }
 }
 
-/// Whether a connection is for replication.
+/// Replication mode of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Replication {
-    /// It is an ordinary one.
+    /// An ordinary connection.
     No,
-    /// Its commands are those of replication alone.
+    /// Accepts only replication commands.
     Physical,
-    /// It takes SQL too.
+    /// Accepts replication commands and SQL.
     Logical,
 }
 
-/// A packet that begins a session with these parameters.
+/// Encodes a StartupMessage with these parameters.
 pub(crate) fn packet(parameters: &[(&str, &str)]) -> Vec<u8> {
     let pairs = parameters
         .iter()
@@ -158,12 +159,12 @@ pub(crate) fn packet(parameters: &[(&str, &str)]) -> Vec<u8> {
     [&length.to_be_bytes()[..], &(3u32 << 16).to_be_bytes(), &pairs].concat()
 }
 
-/// The packet that asks a server whether it encrypts with TLS.
+/// Encodes an SSLRequest.
 pub(crate) fn ask_for_tls() -> Vec<u8> {
     [(HEAD as u32).to_be_bytes(), TLS.to_be_bytes()].concat()
 }
 
-/// The length of the whole packet, by its first four bytes.
+/// Parses and validates the total packet length from the first four bytes.
 pub(crate) fn length(head: [u8; 4]) -> Result<usize, Refusal> {
     let length = u32::from_be_bytes(head) as usize;
     match length {
@@ -172,7 +173,7 @@ pub(crate) fn length(head: [u8; 4]) -> Result<usize, Refusal> {
     }
 }
 
-/// Reads a whole packet.
+/// Parses a complete startup packet.
 pub(crate) fn read(packet: &[u8]) -> Result<Opening, Refusal> {
     let broken = || Refusal::protocol("invalid startup packet layout");
     let (_, rest) = packet.split_first_chunk::<4>().ok_or_else(broken)?;
@@ -190,7 +191,8 @@ pub(crate) fn read(packet: &[u8]) -> Result<Opening, Refusal> {
     }
 }
 
-/// Pairs of name and value, each ended by a zero byte, and one more at the end.
+/// Parses the parameters: pairs of null-terminated names and values, followed by one more null
+/// byte.
 fn start(packet: &[u8], pairs: &[u8]) -> Result<Start, Refusal> {
     let broken = "invalid startup packet layout: expected terminator as last byte";
     let broken = || Refusal::protocol(broken);
@@ -238,7 +240,8 @@ fn text<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     Some(text)
 }
 
-/// Any word that PostgreSQL takes for a truth value, in any case, or its beginning.
+/// Parses the `replication` parameter: `database`, or a Boolean as PostgreSQL accepts it, in any
+/// case and possibly abbreviated.
 fn replicates(value: &[u8]) -> Result<Replication, Refusal> {
     let value = value.to_ascii_lowercase();
     let begins = |word: &[u8], least: usize| value.len() >= least && word.starts_with(&value);
@@ -316,7 +319,7 @@ mod tests {
         assert_eq!(code(&packet(V3, b"user\0\0\0")), "28000");
         assert_eq!(code(&packet(2 << 16, b"")), "0A000");
         assert_eq!(code(&packet(CANCEL, b"abc")), "08P01");
-        // A browser, and a client that begins with TLS at once.
+        // Includes an HTTP request and a direct TLS handshake.
         for head in [*b"GET ", [0x16, 3, 1, 0], [0, 0, 0, 7], [0; 4]] {
             assert_eq!(length(head).unwrap_err().code, "08P01");
         }
@@ -325,7 +328,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 500, failure_persistence: None, ..<_>::default() })]
 
-        /// Whatever a stranger sends, it is refused, or passed on in a form that reads the same.
+        /// Any input is either rejected or forwarded in a form that parses the same.
         #[test]
         fn any_packet_is_read_or_refused(
             code in prop_oneof![Just(V3), Just(CANCEL), Just(V3 | 2), any::<u32>()],

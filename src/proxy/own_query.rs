@@ -1,6 +1,7 @@
-//! A query of the proxy's own on a client's server connection, while the session is idle.
+//! Queries that the proxy runs on a client's server connection while the session is idle.
 //!
-//! Its answer is always read to the end, however long that takes, so that no part of it reaches the client.
+//! The response is always read to the end, however long that takes, so that no part of it reaches
+//! the client.
 
 use quorate_pgwire::frames::{self, Broken, HEAD, message};
 use quorate_pgwire::protocol::{backend, frontend};
@@ -19,12 +20,12 @@ enum Purpose {
     Barrier(Barrier),
 }
 
-/// What the bytes received so far lead to.
+/// Outcome of parsing the bytes received so far.
 pub(crate) enum Progress {
     Incomplete,
     /// These messages must be sent, and are answered too.
     Send(Vec<u8>),
-    /// The server ends the session. Its error is the first of the unread messages.
+    /// The server is terminating the session. Its error is the first of the unread messages.
     Fatal,
     /// The state query is complete; `None` if it failed.
     State(Option<Vec<Row>>),
@@ -42,7 +43,8 @@ pub(crate) struct OwnQuery {
 }
 
 impl OwnQuery {
-    /// For `messages` that begin with a Parse and end with their only Sync.
+    /// Creates a session state query for `messages` that begin with a Parse and end with their only
+    /// Sync.
     pub(crate) fn state(messages: &[u8]) -> Self {
         let name = messages.get(HEAD..).unwrap_or_default().split(|b| *b == 0).next();
         Self::new(Purpose::State(name.unwrap_or_default().to_vec()), 1)

@@ -1,11 +1,10 @@
-//! What is known of one cluster now, and the gate of a switchover.
+//! Per-cluster proxy state: the current routes, and the gate that holds transactions during a
+//! switchover.
 //!
-//! ```text
-//!   the primary is to hand over   new transactions wait, and open ones go on
-//!   none is open, or time is up   the leader is told, and the primary stops
-//!   its epoch is over             its sessions end, and whoever comes waits
-//!   the next one takes writes     whoever waits is led there
-//! ```
+//! 1. When a switchover begins, new transactions wait and open ones continue.
+//! 2. When none is open or the drain timeout expires, the leader is notified and the primary stops.
+//! 3. When its epoch is over, its sessions end and new clients wait.
+//! 4. When the next primary accepts writes, the waiting clients are routed to it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -25,25 +24,24 @@ use crate::sessions::{Sessions, lock, order};
 use crate::settings::{ClusterSettings, Consistency};
 use crate::verifiers::Verifiers;
 
-/// How many sessions log in at a new primary at a time.
+/// Maximum number of concurrent logins at a new primary.
 const TURNS: usize = 32;
-/// For so long after the time for open transactions the gate stays closed: what began just before the stop would be
-/// cut by it. Then the primary is taken to go on.
+/// How long the gate stays closed after the drain timeout, because the stop would abort a
+/// transaction that began just before it. After that, the primary is assumed to keep running.
 const STOP: Duration = Duration::from_secs(2);
-/// How often is looked whether transactions are still open, while a primary waits for that.
+/// Interval of the check for open transactions while a switchover waits for them.
 const DRAINING: Duration = Duration::from_millis(1);
 
-/// What sessions go by.
+/// Snapshot of a cluster's routing state, on which sessions base their decisions.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Now {
-    /// What is known.
     pub(crate) cluster: Cluster,
-    /// Until when new transactions wait at most, since the primary is about to stop.
+    /// Latest time until which new transactions wait because the primary is about to stop.
     pub(crate) gate: Option<Instant>,
 }
 
 impl Now {
-    /// The primary, if it takes writes and is not about to stop.
+    /// Returns the primary if it accepts writes and is not about to stop.
     pub(crate) fn primary(&self) -> Option<&Server> {
         self.cluster.primary.as_ref().filter(|_| !self.cluster.ended && !self.holds_statements())
     }
@@ -54,19 +52,18 @@ impl Now {
     }
 }
 
-/// One cluster.
+/// State of one cluster, shared by all its sessions.
 #[derive(Debug)]
 pub(crate) struct Place {
     pub(crate) settings: ClusterSettings,
-    /// The name of the cluster, which all its sessions share.
+    /// The cluster name.
     pub(crate) name: Arc<str>,
-    /// What has happened to its clients.
     pub(crate) counts: Counts,
-    /// Where the verifiers of its users can be asked for.
+    /// Source of the users' SCRAM verifiers.
     pub(crate) verifiers: Option<Verifiers>,
-    /// How many sessions arrive at a new primary at a time.
+    /// Limits concurrent logins at a new primary.
     pub(crate) turns: Semaphore,
-    /// How far its servers are.
+    /// LSNs of the cluster's servers.
     pub(crate) positions: Positions,
     pub(crate) company: Company,
     /// Holds the primary's replies while they could show a commit that a failover would lose.
@@ -78,7 +75,7 @@ pub(crate) struct Place {
     sights: Mutex<BTreeMap<User, Weak<Mutex<Sight>>>>,
 }
 
-/// A user, and a database.
+/// User name and database name.
 type User = (String, String);
 
 impl Place {
@@ -103,8 +100,8 @@ impl Place {
         }
     }
 
-    /// What all clients with this user and database have seen, by whichever port. `None` where each has a sight of its
-    /// own.
+    /// Returns the read watermark shared by all clients with this user and database, on any port.
+    /// `None` if each session has its own.
     pub(crate) fn user_sight(&self, start: &Start) -> Option<Arc<Mutex<Sight>>> {
         if self.settings.consistency == Consistency::Session {
             return None;
@@ -116,18 +113,18 @@ impl Place {
         }
         sights.retain(|_, sight| sight.strong_count() > 0);
         let sight: Arc<Mutex<Sight>> = Arc::default();
-        // Others may have been here before.
+        // Earlier sessions of this user may have used the primary.
         lock(&sight).was_at_primary();
         sights.insert(user, Arc::downgrade(&sight));
         Some(sight)
     }
 
-    /// What is known now.
+    /// Returns the current routing state.
     pub(crate) fn now(&self) -> Arc<Now> {
         self.now.borrow().clone()
     }
 
-    /// Waits until `find` finds something in what is known; `None` at the deadline.
+    /// Waits until `find` returns a value for the routing state. Returns `None` at the deadline.
     pub(crate) async fn find<T>(
         &self,
         deadline: Instant,
@@ -143,7 +140,7 @@ impl Place {
         found
     }
 
-    /// The primary, once one takes writes and is not about to stop, with its epoch.
+    /// Waits for a primary that accepts writes and is not about to stop. Returns it with its epoch.
     pub(crate) async fn primary(&self, deadline: Instant) -> Option<(Server, u64)> {
         let open = |now: &Now| Some((now.primary()?.clone(), now.cluster.epoch));
         self.find(deadline, open).await
@@ -161,8 +158,8 @@ impl Place {
         lock(&self.busy)
     }
 
-    /// Whom a client that only reads is led to, with the epoch if that is the primary. It counts as busy
-    /// there at once, so that many who come together are spread.
+    /// Chooses a server for a read-only client, with the epoch if it is the primary. The session
+    /// counts toward that server's load immediately, so that simultaneous clients are spread out.
     pub(crate) fn reader(self: &Arc<Self>, now: &Now, tried: &[String]) -> Option<Reader> {
         let mut busy = self.busy();
         let count = |address: &str| busy.get(address).copied().unwrap_or_default();
@@ -176,7 +173,7 @@ impl Place {
         Some(Reader { server, epoch, seat })
     }
 
-    /// Takes over what is known; whether sessions have to look at it.
+    /// Stores new routing state. Returns whether sessions must be woken to check it.
     fn learn(&self, cluster: Cluster, gate: Option<Instant>) -> bool {
         let before = self.now();
         if before.cluster == cluster && before.gate == gate {
@@ -205,15 +202,15 @@ impl Place {
     }
 }
 
-/// A server for a client that only reads.
+/// The server chosen for a read-only client.
 pub(crate) struct Reader {
     pub(crate) server: Server,
-    /// Its epoch, where it is the primary.
+    /// The epoch, if the server is the primary.
     pub(crate) epoch: Option<u64>,
     pub(crate) seat: Seat,
 }
 
-/// One session at a server, for as long as this is held.
+/// Counts one session toward a server's load until dropped.
 pub(crate) struct Seat {
     place: Arc<Place>,
     address: String,
@@ -231,18 +228,19 @@ impl Drop for Seat {
     }
 }
 
-/// The gate of one cluster: closed once for each time that a primary is to hand over.
+/// A cluster's switchover gate, which closes once per switchover.
 #[derive(Debug, Clone, Copy)]
 struct Gate {
-    /// The epoch of that primary.
+    /// Epoch of the outgoing primary.
     epoch: u64,
-    /// Until when open transactions are waited for.
+    /// Deadline for open transactions to finish.
     drains: Instant,
     is_drained: bool,
 }
 
 impl Gate {
-    /// What becomes of the one `before`, by what is known `now`.
+    /// Computes the gate for the current cluster state, keeping `before` if it belongs to the same
+    /// epoch.
     fn of(before: Option<Self>, cluster: &Cluster, now: Instant, drain: Duration) -> Option<Self> {
         let epoch = cluster.epoch;
         let new = Self { epoch, drains: now + drain, is_drained: false };
@@ -250,19 +248,19 @@ impl Gate {
         closes.then(|| before.filter(|gate| gate.epoch == epoch).unwrap_or(new))
     }
 
-    /// Until when it is closed, where it is so `now`.
+    /// Returns when the gate reopens, if it is closed at `now`.
     fn closed(self, now: Instant) -> Option<Instant> {
         Some(self.drains + STOP).filter(|until| now < *until)
     }
 
-    /// When it has to be looked at again.
+    /// Returns when the gate must be checked again.
     fn next(self, now: Instant) -> Option<Instant> {
         if self.is_drained { self.closed(now) } else { Some(now + DRAINING) }
     }
 }
 
-/// Hands on what is known to the places, and tells the sessions; and `news`, once a primary can stop. Ends with
-/// whoever tells it.
+/// Applies route updates to the clusters and wakes their sessions. Signals `drain_changed` once a
+/// primary can stop. Returns when the sender of the routes is dropped.
 pub(crate) async fn follow(
     places: Vec<Arc<Place>>,
     mut routes: watch::Receiver<Arc<Routes>>,

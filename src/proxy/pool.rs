@@ -1,8 +1,9 @@
-//! Transaction pooling: many clients share few server connections, and none can tell.
+//! Transaction pooling: many clients transparently share a few server connections.
 //!
-//! A client stays attached to its connection between transactions, which costs nothing. Only when another client
-//! needs the connection is the backend asked what the session holds. Then either the session is pinned, or its state
-//! is saved and the connection is reset. Nothing in this depends on recognizing SQL.
+//! A client stays attached to its connection between transactions, which costs nothing. Only when
+//! another client needs the connection is the backend asked for its session state. Then either the
+//! session is pinned, or its state is saved and the connection is reset. None of this depends on
+//! recognizing SQL.
 //!
 //! ```text
 //!   login          admits a client as PostgreSQL would now
@@ -13,13 +14,13 @@
 //!   exchange       the protocol state between the two, without I/O
 //!   statements     the client's prepared statements
 //!   parameters     reported parameters
-//!   session_state  what follows a client to its next connection
-//!   inspect        asks a backend what its session holds
+//!   session_state  state that moves with a client to its next connection
+//!   inspect        queries a backend's session state
 //!   catalog        extensions and custom settings of a database
 //!   reset          turns a backend's session into that of another client
 //!   internal       the proxy's own statements
-//!   routing        which statements a standby may answer
-//!   allocator      who gets which connection; with slot, limits, group and server
+//!   routing        read/write splitting
+//!   allocator      assigns connections; with slot, limits, group and server
 //!   admin          listings, counters, reconnect and pause
 //! ```
 

@@ -1,13 +1,15 @@
-//! How far each server is, so that nobody sees an older state than it has seen before.
+//! Read-your-writes and monotonic reads: tracks each server's LSN, so that no client reads an older
+//! state than it has already seen.
 //!
-//! While somebody needs it, every server is asked some times a second for its position in the log: the primary how
-//! far it has written, a standby how far it has replayed. Nothing is asked for each statement.
+//! While a client needs it, every server is polled many times a second: the primary for its WAL
+//! insert LSN, a standby for its replay LSN. No query is needed per statement.
 //!
-//! ```text
-//!   after anything at the primary    only who has replayed what the primary had written a moment later
-//!   after a read at a standby        the same one, or whoever has replayed as much
-//!   after a change of the primary    as after anything at the primary
-//! ```
+//! The standbys that may serve a read depend on what happened last:
+//!
+//! - After any statement on the primary: those that have replayed up to the primary's LSN sampled a
+//!   moment later.
+//! - After a read on a standby: the same standby, or any that has replayed as far.
+//! - After a change of primary: as after a statement on the primary.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,21 +31,22 @@ use crate::settings::Consistency;
 use crate::wire::Wire;
 use crate::{login, relay};
 
-/// How often servers are asked.
+/// Interval at which servers are polled.
 const EVERY: Duration = Duration::from_millis(20);
-/// The same while a read waits for it.
+/// Polling interval while a read is waiting for a new sample.
 const HURRIED: Duration = Duration::from_millis(1);
-/// How often whoever needs that says so.
+/// Interval at which a client renews its request for polling.
 pub(crate) const WANT: Duration = Duration::from_secs(1);
-/// For so long after that it is done.
+/// How long polling continues after the last request.
 const WANTED: Duration = Duration::from_secs(3);
-/// Longest time for an answer, and for a login.
+/// Timeout for an LSN query, and for a login.
 const ANSWER: Duration = Duration::from_secs(1);
-/// So many reads in a row go to the primary before one waits until a standby is there.
+/// Number of consecutive reads that go to the primary before one waits for a standby to catch up.
 const READS_MAX: u8 = 8;
-/// So long it waits.
+/// How long such a read waits for a standby.
 const WAIT: Duration = Duration::from_millis(10);
-/// By then every commit is flushed, also one that did not wait for it: three times the usual `wal_writer_delay`.
+/// Time after which every commit is flushed, even an asynchronous one: three times the default
+/// `wal_writer_delay`.
 const FLUSHED: Duration = Duration::from_millis(600);
 
 const QUESTION: &str = "SELECT CASE WHEN pg_catalog.pg_is_in_recovery() \
@@ -51,39 +54,39 @@ const QUESTION: &str = "SELECT CASE WHEN pg_catalog.pg_is_in_recovery() \
                         ELSE pg_catalog.pg_current_wal_insert_lsn() END, \
                         CASE WHEN NOT pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_current_wal_flush_lsn() END";
 
-/// Where a server was.
+/// One sample of a server's LSN.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Seen {
-    /// When it was asked: it was there then, or soon after.
+    /// When the query was sent. The server was at this LSN then or soon after.
     asked: Instant,
     position: u64,
-    /// Of a primary: how much of that standbys can get.
+    /// On a primary, the flush LSN, which limits what standbys can receive.
     flushed: Option<u64>,
 }
 
-/// The positions of the servers of one cluster.
+/// The latest LSN samples of one cluster's servers.
 #[derive(Debug)]
 pub(crate) struct Positions {
     seen: watch::Sender<BTreeMap<String, Seen>>,
     wanted: Mutex<Wanted>,
     wake: Notify,
-    /// A read waits.
+    /// Signals that a read is waiting for a new sample.
     hurry: watch::Sender<()>,
 }
 
 #[derive(Debug)]
 struct Wanted {
-    /// Until when somebody needs them.
+    /// Time until which polling is needed.
     until: Instant,
-    /// As whom servers are asked.
+    /// The login used for polling.
     user: Option<Arc<User>>,
 }
 
-/// A client whose login is used for asking the servers.
+/// A client whose login is used for polling the servers.
 struct User {
     start: Arc<Start>,
     keys: Keys,
-    /// Whether a connection to its database is still welcome.
+    /// Checks whether a connection to the client's database is still allowed.
     may_connect: Box<dyn Fn() -> bool + Send + Sync>,
 }
 
@@ -106,7 +109,7 @@ impl Default for Positions {
 }
 
 impl Positions {
-    /// Somebody needs them, and servers can be asked as this user.
+    /// Starts or extends polling, and offers this client's login for it.
     pub(crate) fn want(
         &self,
         start: &Arc<Start>,
@@ -125,7 +128,7 @@ impl Positions {
         }
     }
 
-    /// Where a server was that was asked after `at`.
+    /// Returns a server's LSN if it was sampled after `at`.
     fn after(&self, address: &str, at: Instant) -> Option<u64> {
         let seen = self.seen.borrow();
         seen.get(address).filter(|seen| seen.asked > at).map(|seen| seen.position)
@@ -136,7 +139,8 @@ impl Positions {
     }
 }
 
-/// Asks the servers of a cluster, for as long as the proxy runs.
+/// Keeps one polling task per server running while polling is needed, for the lifetime of the
+/// proxy.
 pub(crate) async fn follow(place: Arc<Place>, reach: Arc<Reach>) {
     let mut asked: BTreeMap<String, tokio::task::JoinHandle<()>> = BTreeMap::new();
     loop {
@@ -158,7 +162,7 @@ pub(crate) async fn follow(place: Arc<Place>, reach: Arc<Reach>) {
     }
 }
 
-/// Asks one server, until nobody needs it or it does not answer.
+/// Polls one server until polling is no longer needed or the server stops responding.
 async fn ask(place: Arc<Place>, reach: Arc<Reach>, address: String) {
     let positions = &place.positions;
     let user = lock(&positions.wanted).user.clone();
@@ -176,7 +180,7 @@ async fn ask(place: Arc<Place>, reach: Arc<Reach>, address: String) {
                 Err(failure) => failure.to_string(),
             });
             debug!(server = address, why, "its position is not known");
-            // The next user may know the password.
+            // The next client's login may work.
             lock(&positions.wanted).user = None;
             return sleep(ANSWER).await;
         }
@@ -206,61 +210,62 @@ async fn position(server: &mut Wire) -> Option<(u64, Option<u64>)> {
     Some((column(0)?, column(1)))
 }
 
-/// A position in the log, as PostgreSQL writes it.
+/// Parses an LSN in PostgreSQL's text format.
 pub fn lsn(text: &str) -> Option<u64> {
     let (high, low) = text.split_once('/')?;
     let part = |text| u64::from_str_radix(text, 16).ok();
     Some(part(high)? << 32 | part(low)?)
 }
 
-/// What somebody has seen of a cluster.
+/// The newest state of a cluster that a session or user has seen, which later reads must not
+/// precede.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Sight {
     epoch: u64,
-    /// When it was at the primary last, where it is not known yet how far that was.
+    /// Time of the last statement on the primary, until an LSN sampled after it is available.
     primary: Option<Instant>,
-    /// The same of a standby.
+    /// Address and time of the last read on a standby, until an LSN sampled after it is available.
     standby: Option<(String, Instant)>,
-    /// No server before this position will do.
+    /// Minimum LSN that a standby must have replayed.
     floor: u64,
-    /// So many reads in a row went to the primary for that reason.
+    /// Number of consecutive reads that went to the primary because all standbys lagged.
     reads: u8,
-    /// How many other proxies had come and gone when it looked last.
+    /// Number of sibling proxies that had come and gone at the last check.
     company: Option<usize>,
 }
 
-/// Which standbys may serve somebody.
+/// The standbys that may serve a read.
 #[derive(Debug, PartialEq, Eq)]
 enum Fit<'a> {
-    /// Whoever is at this position.
+    /// Any standby that has replayed up to this LSN.
     From(u64),
-    /// This one, and no other.
+    /// Only this standby.
     Only(&'a str),
-    /// Nobody yet.
+    /// No standby yet.
     Nobody,
 }
 
 impl Sight {
-    /// It had something done by the primary.
+    /// Records that the primary has run a statement.
     pub(crate) fn was_at_primary(&mut self) {
         (self.primary, self.standby) = (Some(Instant::now()), None);
     }
 
-    /// A standby has answered it.
+    /// Records that a standby has answered a read.
     pub(crate) fn was_at_standby(&mut self, address: &str) {
         self.reads = 0;
         match &mut self.standby {
             Some((before, at)) if before == address => *at = Instant::now(),
-            // Sessions of one user have read at two of them. The primary is as far as both.
+            // Sessions of one user have read from two standbys. The primary's LSN covers both.
             Some(_) => self.was_at_primary(),
             None => self.standby = Some((address.to_owned(), Instant::now())),
         }
     }
 
-    /// Takes over what is known by now.
+    /// Advances the watermark from the latest LSN samples, and returns the eligible standbys.
     fn settle(&mut self, positions: &Positions, cluster: &Cluster) -> Fit<'_> {
         if self.epoch != cluster.epoch {
-            // The log may go on from an earlier place.
+            // The new primary's WAL may continue from an earlier LSN.
             let primary = (self.epoch != 0).then(Instant::now).or(self.primary);
             *self =
                 Self { epoch: cluster.epoch, primary, company: self.company, ..Self::default() };
@@ -279,14 +284,14 @@ impl Sight {
             (self.floor, self.standby) = (self.floor.max(position), None);
         }
         match &self.standby {
-            // Another session of its user may have raised the floor while that one read.
+            // Another session of the same user may have raised the minimum LSN during that read.
             Some((address, _)) if positions.has(address, self.floor) => Fit::Only(address),
             Some(_) => Fit::Nobody,
             None => Fit::From(self.floor),
         }
     }
 
-    /// The standbys that would show it an older state than it has seen. `None` where all would.
+    /// Returns the standbys that are behind the watermark, or `None` if all are.
     fn too_old(&mut self, positions: &Positions, cluster: &Cluster) -> Option<Vec<String>> {
         let fit = self.settle(positions, cluster);
         let is_old = |address: &&String| match fit {
@@ -300,10 +305,12 @@ impl Sight {
     }
 }
 
-/// The standbys that would show somebody an older state than it has seen. `None` where all would.
+/// Returns the standbys that are behind the watermark, or `None` if all are. Occasionally waits
+/// briefly for one to catch up.
 pub(crate) async fn too_old(place: &Place, sight: &Mutex<Sight>) -> Option<Vec<String>> {
     let positions = &place.positions;
-    // What other sessions of its user see from now on is not before this read, and would be waited for without end.
+    // Use a copy of the watermark. What the user's other sessions see from now on does not precede
+    // this read, and waiting for it might never end.
     let before = {
         let (now, mut sight) = (place.now(), until_now(place, sight));
         let old = sight.too_old(positions, &now.cluster);
@@ -320,7 +327,8 @@ pub(crate) async fn too_old(place: &Place, sight: &Mutex<Sight>) -> Option<Vec<S
     wait(place, before, WAIT, |_| true).await
 }
 
-/// Waits until the standby that a session has to stay with shows all that it has seen; whether it does in time.
+/// Waits until the standby that a session is pinned to has reached the watermark. Returns whether
+/// it did within `limit`.
 pub(crate) async fn catches_up(
     place: &Place,
     sight: &Mutex<Sight>,
@@ -335,7 +343,8 @@ pub(crate) async fn catches_up(
         if begun.elapsed() >= limit {
             return false;
         }
-        // What an open transaction has written may reach no standby for long, and nobody can have seen it.
+        // WAL of an open transaction may not reach any standby for a long time, and no client can
+        // have seen its changes.
         let cluster = &place.now().cluster;
         let seen = cluster
             .primary
@@ -351,11 +360,11 @@ pub(crate) async fn catches_up(
     true
 }
 
-/// What somebody may have seen by now.
+/// Locks the watermark, after accounting for what the user may have seen through sibling proxies.
 fn until_now<'a>(place: &Place, sight: &'a Mutex<Sight>) -> MutexGuard<'a, Sight> {
     let mut sight = lock(sight);
     if place.settings.consistency == Consistency::User {
-        // Nobody here knows what the user has done by another proxy.
+        // This proxy does not know what the user has done through a sibling proxy.
         let company = place.company.over();
         if std::mem::replace(&mut sight.company, company) != company || company.is_none() {
             sight.was_at_primary();
@@ -364,7 +373,8 @@ fn until_now<'a>(place: &Place, sight: &'a Mutex<Sight>) -> MutexGuard<'a, Sight
     sight
 }
 
-/// Waits until some standbys are far enough, and those that are not `will_do`.
+/// Waits until some standby has reached the watermark and `is_acceptable` holds for the list of
+/// lagging ones. Returns that list.
 async fn wait(
     place: &Place,
     mut sight: Sight,
@@ -416,12 +426,12 @@ mod tests {
         assert_eq!(sight.settle(&positions, &cluster(1)), Fit::Only("b"));
         tell(&positions, "b", 150);
         assert_eq!(sight.settle(&positions, &cluster(1)), Fit::From(150));
-        // Another primary, whose log goes on from an earlier place.
+        // A new primary, whose WAL continues from an earlier LSN.
         assert_eq!(sight.settle(&positions, &cluster(2)), Fit::Nobody);
         tell(&positions, "a", 130);
         assert_eq!(sight.settle(&positions, &cluster(2)), Fit::From(130));
         assert!(positions.has("b", 130) && !positions.has("c", 1));
-        // Two sessions of one user, each at another standby.
+        // Two sessions of one user, each on a different standby.
         sight.was_at_standby("b");
         sight.was_at_standby("c");
         assert_eq!(sight.settle(&positions, &cluster(2)), Fit::Nobody, "c may be behind b");

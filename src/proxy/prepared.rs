@@ -4,15 +4,16 @@
 
 use quorate_pgwire::sql::{Token, valid_readings};
 
-/// The statement in `text` that has prepared `name`; `None` if that is not certain.
+/// Returns the statement in `text` that prepared `name`, or `None` if that is ambiguous.
 pub(crate) fn statement<'a>(text: &'a str, name: &str) -> Option<&'a str> {
-    // The value that `standard_conforming_strings` had is unknown, so all readings have to agree.
+    // The value that `standard_conforming_strings` had is unknown, so all valid tokenizations must
+    // agree.
     let mut readings = valid_readings(text.as_bytes());
     let found = find(text, &readings.next()?, name)?;
     readings.all(|other| find(text, &other, name) == Some(found)).then_some(found)
 }
 
-/// The query after `AS` in that statement.
+/// Returns the query after `AS` in the statement that prepared `name`.
 pub(crate) fn query<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     let statement = statement(text, name)?;
     let tokens = valid_readings(statement.as_bytes()).next()?;
@@ -63,14 +64,14 @@ mod tests {
             "SELECT 1",
             "PREPARE x AS SELECT 1; DEALLOCATE x; PREPARE x AS SELECT 2",
             "PREPARE U&\"\\0078\" AS SELECT 1; PREPARE x AS SELECT 2",
-            // One statement or two, by a setting of then.
+            // One statement or two, depending on `standard_conforming_strings` at the time.
             "PREPARE x AS SELECT '\\'; DELETE FROM t; --'",
         ] {
             assert_eq!(statement(text, "x"), None, "{text}");
         }
     }
 
-    /// Something that hides a semicolon, and what looks like a statement.
+    /// Generates a literal, identifier or comment that hides semicolons and statement-like text.
     fn hiding() -> impl Strategy<Value = String> {
         let inner = "(;|PREPARE x AS SELECT 0| |'|\"|--|\\$\\$|ä|a){0,6}";
         (inner, 0..6).prop_map(|(inner, kind)| match kind {

@@ -1,7 +1,7 @@
-//! Ports and threads.
+//! The proxy's listening sockets and worker threads.
 //!
-//! Each thread has a runtime of its own, and a session stays on its thread. All threads take clients from the
-//! same ports: whoever has time takes the next one.
+//! Each thread has its own runtime, and a session stays on its thread. All threads accept from the
+//! same sockets, so the first free thread takes the next client.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener as StdListener};
@@ -32,46 +32,36 @@ use crate::sessions::Sessions;
 use crate::settings::{Consistency, Kind, Settings};
 use crate::verifiers::Verifiers;
 
-/// How many clients may wait for being taken.
+/// Listen backlog: maximum number of connections waiting to be accepted.
 const BACKLOG: i32 = 1024;
-/// Pause after a client could not be taken, for want of file descriptors, say.
+/// Delay after a failed `accept`, for example when out of file descriptors.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How long a client may take that has begun to connect when its port is closed.
+/// Time for connections in mid-handshake to complete after the port is closed.
 const HANDSHAKE: Duration = Duration::from_millis(200);
-/// How long clients have to hear that the proxy ends.
+/// Maximum wait for clients to receive the shutdown error.
 const FAREWELL: Duration = Duration::from_secs(3);
 
-/// Why a proxy does not start.
+/// Error from starting the proxy.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// A port cannot be listened on.
     #[error("cannot listen on {address} for cluster {cluster}: {source}")]
-    Listen {
-        /// Which.
-        address: SocketAddr,
-        /// Of which cluster.
-        cluster: String,
-        /// What the system says.
-        source: io::Error,
-    },
-    /// Connections cannot be encrypted.
+    Listen { address: SocketAddr, cluster: String, source: io::Error },
     #[error("cannot encrypt: {0}")]
     Encryption(tokio_rustls::rustls::Error),
-    /// A thread cannot be had.
     #[error("cannot start a thread: {0}")]
     Thread(io::Error),
 }
 
-/// What connections are encrypted with, at each moment.
+/// The proxy's current TLS certificates, which can be reloaded at run time.
 #[derive(Debug, Clone)]
 pub struct Trust {
-    /// What clients are shown; without, none can encrypt.
+    /// Certificate presented to clients. Without one, clients cannot use TLS.
     pub certificate: watch::Receiver<Option<Certificate>>,
-    /// Who vouches for servers.
+    /// CA that verifies server certificates.
     pub authority: watch::Receiver<Option<Authority>>,
 }
 
-/// A proxy that runs. Dropped, it takes no more clients.
+/// A running proxy. Dropping it stops accepting clients.
 pub struct Proxy {
     sessions: Arc<Sessions>,
     ledger: Ledger,
@@ -85,11 +75,11 @@ struct Listening {
 }
 
 impl Proxy {
-    /// Listens on all ports, and leads clients by `routes` from then on. With `shared` another proxy of the
-    /// same user may listen on them already, so that one can follow the other without a gap.
+    /// Listens on all ports and routes clients according to `routes`. With `shared`, another proxy
+    /// of the same user may already be listening on them, which allows a handover without downtime.
     ///
     /// # Errors
-    /// A port is taken, or there are no threads. Nothing runs then.
+    /// A port is in use, or a thread cannot be started. Nothing is left running.
     pub fn start(
         settings: &Settings,
         routes: watch::Receiver<Arc<Routes>>,
@@ -116,7 +106,8 @@ impl Proxy {
             let sharing = |spread| Some(Sharing { pools: pools.clone(), spread });
             let (reads, readers) = match cluster.consistency {
                 Consistency::Session => (Kind::Ro, None),
-                // A session that stays with its standby could only wait for it. So each transaction finds its server.
+                // A session pinned to one standby could only wait for it to catch up, so each
+                // transaction is routed separately.
                 Consistency::User => (Kind::Rw, sharing(Spread::All)),
             };
             for (name, kind, address, sharing) in [
@@ -172,42 +163,43 @@ impl Proxy {
         Ok(Self { sessions, ledger, closed, threads })
     }
 
-    /// How many clients are connected.
+    /// Returns the number of connected clients.
     pub fn clients(&self) -> usize {
         self.sessions.count()
     }
 
-    /// What is to be told of its clients, at any time.
+    /// Returns a handle for reading client statistics.
     pub fn ledger(&self) -> Ledger {
         self.ledger.clone()
     }
 
-    /// Takes no more clients, after a moment for those that are on their way. Those that are there go on.
+    /// Stops accepting clients, after a short grace period for those that are connecting. Existing
+    /// sessions continue.
     pub fn close(&self) {
         self.closed.send_replace(true);
     }
 
-    /// Returns once the last client has gone.
+    /// Waits until the last client has disconnected.
     pub async fn emptied(&self) {
         if *self.closed.borrow() {
-            // Each thread lets go of it once it takes nobody any more.
+            // Each thread drops its receiver once it has stopped accepting.
             self.closed.closed().await;
         }
         self.sessions.emptied().await;
     }
 
-    /// Tells all clients that it ends, and waits until they have heard it.
+    /// Sends all clients a shutdown error and waits for them to receive it.
     pub async fn end(self) {
         self.close();
         self.sessions.end();
         let _ = tokio::time::timeout(FAREWELL, self.sessions.emptied()).await;
-        // Each ends by itself once it has no clients.
+        // Each thread exits once it has no clients.
         drop(self.threads);
     }
 }
 
 impl Listening {
-    /// The same port for another thread.
+    /// Duplicates the socket for another thread.
     fn again(&self) -> io::Result<Self> {
         Ok(Self { listener: self.listener.try_clone()?, port: self.port.clone() })
     }
@@ -220,7 +212,8 @@ fn listen(address: SocketAddr, shared: bool) -> io::Result<StdListener> {
         socket.set_reuse_port(shared)?;
         socket.bind(&address.into()).map(|()| socket)
     };
-    // Every proxy can be followed by another. One that follows nobody makes sure that it is alone.
+    // `SO_REUSEPORT` is always set, so that a successor can bind. A proxy without a predecessor
+    // first checks that the port is free.
     if !shared {
         bind(false)?;
     }
@@ -230,16 +223,17 @@ fn listen(address: SocketAddr, shared: bool) -> io::Result<StdListener> {
     Ok(socket.into())
 }
 
-/// Has the system give new connections to the proxy that came second to this port, if there is one. Those that wait at a
-/// socket when it is closed are reset.
+/// Makes the kernel direct new connections to the second proxy bound to this port, if any.
+/// Connections still queued on a socket are reset when it closes.
 fn pass_on(listener: &TcpListener) -> io::Result<()> {
     let returns = (libc::BPF_RET | libc::BPF_K) as u16;
-    // A program that answers 1. Where a port has no socket of that number, it counts for nothing (socket(7)).
+    // A BPF program that returns socket index 1. It is ignored if the port has no such socket
+    // (socket(7)).
     let mut second = libc::sock_filter { code: returns, jt: 0, jf: 0, k: 1 };
     let program = libc::sock_fprog { len: 1, filter: &raw mut second };
     let (value, bytes) = ((&raw const program).cast(), size_of_val(&program) as libc::socklen_t);
     let option = libc::SO_ATTACH_REUSEPORT_CBPF;
-    // SAFETY: the program lives for the call, which copies it.
+    // SAFETY: the program outlives the call, which copies it.
     match unsafe { libc::setsockopt(listener.as_raw_fd(), libc::SOL_SOCKET, option, value, bytes) }
     {
         0 => Ok(()),
@@ -247,7 +241,8 @@ fn pass_on(listener: &TcpListener) -> io::Result<()> {
     }
 }
 
-/// What one thread does: takes clients until the ports are closed, and goes on until the last one has gone.
+/// Main function of a worker thread: accepts clients until the ports close, then runs until the
+/// last client has disconnected.
 fn work(
     runtime: &Runtime,
     ports: Vec<Listening>,
@@ -260,7 +255,7 @@ fn work(
             let _ = accepts.await;
         }
         let _ = closed.wait_for(|closed| *closed).await;
-        // Whoever was taken last is one of them by then.
+        // Gives the last accepted client time to register its session.
         sleep(PAUSE).await;
         drop(closed);
         sessions.emptied().await;
@@ -282,7 +277,7 @@ async fn accept(port: Listening, mut closed: watch::Receiver<bool>) {
     });
     loop {
         let taken = tokio::select! {
-            // Whoever was let in by the system is not turned away.
+            // Connections that the kernel has already established are still accepted.
             biased;
             taken = listener.accept() => taken,
             () = &mut over => return,

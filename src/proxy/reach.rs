@@ -1,8 +1,8 @@
-//! The way to servers: encrypted wherever they can.
+//! Opens connections to PostgreSQL servers, with TLS whenever they support it.
 //!
-//! Whose server it is shows in one of two ways, and either will do: it has a certificate of the authority that
-//! vouches for the nodes, or the login is bound to the connection, which only a server survives that knows the
-//! password of the user.
+//! A server proves its identity in either of two ways: with a certificate issued by the nodes' CA,
+//! or through SCRAM channel binding, which succeeds only with a server that knows the user's
+//! password.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -27,14 +27,15 @@ use crate::opening::{self, Start};
 use crate::settings::ServerEncryption;
 use crate::wire::Wire;
 
-/// How long a connection to a server may take, with its encryption.
+/// Timeout for connecting to a server, including the TLS handshake.
 const CONNECT: Duration = Duration::from_secs(3);
-/// How long a server may take for its first answer.
+/// Timeout for the server's first response.
 const FIRST: Duration = Duration::from_secs(10);
-/// A server that is gone is noticed after this time, and three probes within as long again.
+/// TCP keepalive idle time. A dead server is detected after this time plus three probes within the
+/// same time again.
 const SERVER_IDLE: Duration = Duration::from_secs(5);
 
-/// The certificates of those who vouch for servers.
+/// CA certificates that verify servers.
 #[derive(Clone)]
 pub struct Authority(Arc<RootCertStore>);
 
@@ -45,10 +46,10 @@ impl fmt::Debug for Authority {
 }
 
 impl Authority {
-    /// Takes certificates as PEM.
+    /// Parses PEM certificates.
     ///
     /// # Errors
-    /// What is wrong, as a clause.
+    /// A clause that describes the problem.
     pub fn read(text: &str) -> Result<Self, String> {
         let mut roots = RootCertStore::empty();
         for certificate in CertificateDer::pem_slice_iter(text.as_bytes()) {
@@ -61,7 +62,7 @@ impl Authority {
         }
     }
 
-    /// Whether it vouches for the server that has shown this chain at `host`.
+    /// Checks whether `chain` is signed by this CA and is valid for `host`.
     fn vouches(&self, chain: &[CertificateDer<'_>], host: &str) -> bool {
         let Some((own, between)) = chain.split_first() else { return false };
         let (Ok(own), Ok(host)) = (ParsedCertificate::try_from(own), ServerName::try_from(host))
@@ -76,7 +77,7 @@ impl Authority {
     }
 }
 
-/// How servers are reached.
+/// Connects to servers according to the configured TLS mode.
 pub(crate) struct Reach {
     encryption: ServerEncryption,
     authority: watch::Receiver<Option<Authority>>,
@@ -91,13 +92,12 @@ impl Reach {
         Ok(Self { encryption, authority, connector: connector()? })
     }
 
-    /// Connects to a server.
     pub(crate) async fn connect(&self, address: &str) -> Result<Wire, String> {
         let connects = async {
             let server = open(address).await?;
             match self.encrypt(server, address).await {
                 Ok(server) => Ok(server),
-                // Its certificate, or its versions of TLS, may be none that we can use.
+                // The server's certificate or TLS versions may be unsupported.
                 Err(_) if self.encryption == ServerEncryption::Prefer => open(address).await,
                 Err(error) => Err(error),
             }
@@ -105,7 +105,8 @@ impl Reach {
         in_time(address, connects).await
     }
 
-    /// Connects to a server and sends it the first packet. What it answers to that is still to be heard.
+    /// Connects to a server and sends the startup message. The response is left for the caller to
+    /// read.
     pub(crate) async fn begin(&self, address: &str, start: &Start) -> Result<Wire, Failure> {
         let server = self.connect(address).await.map_err(Failure::Elsewhere)?;
         let (server, is_barred) = ask(server, start).await?;
@@ -115,7 +116,7 @@ impl Reach {
         {
             return Ok(server);
         }
-        // Its rules may let such a user in without encryption alone: libpq tries that, too.
+        // `pg_hba.conf` may admit this user only without TLS. libpq retries in the same way.
         match timeout(CONNECT, open(address)).await {
             Ok(Ok(plain)) => match ask(plain, start).await {
                 Ok((plain, false)) => Ok(plain),
@@ -151,8 +152,8 @@ pub(crate) fn connector() -> Result<TlsConnector, rustls::Error> {
     Ok(Arc::new(config).into())
 }
 
-/// Sends the first packet, and waits for the answer; whether that is that the rules of the server have no place for
-/// such a connection.
+/// Sends the startup message and waits for the response. Also returns whether `pg_hba.conf`
+/// rejected the connection.
 async fn ask(mut server: Wire, start: &Start) -> Result<(Wire, bool), Failure> {
     let first = async {
         server.send(&start.raw).await?;
@@ -172,7 +173,8 @@ async fn ask(mut server: Wire, start: &Start) -> Result<(Wire, bool), Failure> {
     Ok((server, is_barred))
 }
 
-/// Connects to a server for a client that encrypts with it. With `asks` it is asked first: `None` where it does not.
+/// Connects to a server for TLS passthrough. With `send_request`, sends an SSLRequest first and
+/// returns `None` if the server declines.
 pub(crate) async fn offers_tls(address: &str, asks: bool) -> Result<Option<Wire>, String> {
     let connects = async {
         let mut server = open(address).await?;
@@ -181,10 +183,10 @@ pub(crate) async fn offers_tls(address: &str, asks: bool) -> Result<Option<Wire>
     in_time(address, connects).await
 }
 
-/// Asks a server whether it encrypts.
+/// Sends an SSLRequest and returns whether the server accepts it.
 async fn encrypts(server: &mut Wire) -> io::Result<bool> {
     server.send(&opening::ask_for_tls()).await?;
-    // Not a byte more is read: what follows in clear may be anybody's.
+    // Read exactly one byte: any plaintext after it could have been injected.
     match server.stream.read_u8().await? {
         b'S' => Ok(true),
         b'N' => Ok(false),

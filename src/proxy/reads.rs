@@ -1,4 +1,4 @@
-//! Decides from its text whether a statement could run on a standby.
+//! Read/write splitting: decides from its text whether a statement could run on a standby.
 //!
 //! This is the first of two checks. The second looks up the names in the statement in the catalogs.
 
@@ -8,7 +8,7 @@ use quorate_pgwire::sql::{Kind, Token, is_relative_time, valid_readings};
 
 use crate::touch::touches;
 
-/// Where a statement may run.
+/// Classifies a statement by the servers on which it may run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reads {
     /// Only on the primary.
@@ -74,7 +74,8 @@ pub(crate) fn classify<'a>(text: &'a [u8], names: &mut Vec<Cow<'a, [u8]>>) -> Re
     }
     let (mut is_timed, mut introspects) = (false, false);
     for (i, token) in statement.iter().enumerate() {
-        // Its value is fixed at Parse, so the statement has to stay on one connection.
+        // A literal such as `'now'` is evaluated at Parse, so the statement has to stay on one
+        // connection.
         if token.string().is_some_and(|string| is_relative_time(&string)) {
             return Reads::No;
         }

@@ -1,8 +1,8 @@
-//! The bytes of a session, both ways, in one task.
+//! Relays a session's bytes in both directions, in one task.
 //!
-//! What is read is looked at where it lies and written at once, so a session that is silent holds no
-//! buffer: all sessions of a thread read into the same one. Only what the other side does not take yet is
-//! kept, and until it has taken it nothing more is read.
+//! Data is inspected in place and written immediately, so an idle session holds no buffer: all
+//! sessions of a thread share one. Only bytes that the receiver has not accepted yet are kept, and
+//! nothing more is read until they are written.
 
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex};
@@ -26,72 +26,70 @@ use crate::talk::Talk;
 use crate::touch::{Trace, gives_up};
 use crate::wire::{Wire, farewell};
 
-/// A row of an answer to a question of the proxy's own.
+/// A result row of one of the proxy's internal queries.
 pub(crate) type Row = Vec<Option<Vec<u8>>>;
 
-/// Longest message of such an answer, in bytes: the text of a prepared statement is in one.
+/// Maximum size in bytes of a message in such a result, which may hold the text of a prepared
+/// statement.
 pub(crate) const ANSWER_MAX: usize = 64 * 1024 * 1024;
-/// Time limit for the rest of a batch that is refused.
+/// Timeout for reading the rest of a rejected batch.
 const REFUSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long the outcome of a cancel request is awaited after its client has left.
 const CANCEL_OUTCOME_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What ends the mere passing on of bytes.
+/// An event that interrupts relaying and that the session must handle.
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// The session is told something: see [`crate::sessions::order`].
+    /// The session received control signals: see [`crate::sessions::order`].
     Orders(u8),
-    /// The client has gone.
     ClientGone,
-    /// The server has gone, and the client has all that it said.
+    /// The server disconnected, and the client has received all its data.
     ServerGone,
-    /// The server says that it ends the session: [`Relay::last_words`] has how.
+    /// The server sent a fatal error, which [`Relay::last_words`] returns.
     ServerEnds,
-    /// The client goes on with a transaction that is lost, or with what was cancelled: it is to be refused.
+    /// The client continues a lost transaction or a canceled request, which must be rejected.
     Lost,
-    /// What the session has may have changed: the server is to be asked once it rests.
+    /// The session state may have changed and must be queried once the session is idle.
     Touched,
-    /// It rests, and the question [is due](Relay::is_due).
+    /// The session is idle and the state query [is due](Relay::is_due).
     Rests,
     /// The state query is complete; `None` if it failed.
     State(Option<Vec<Row>>),
     /// Replies were held for too long: the session ends with this error.
     HeldTooLong(Box<Refusal>),
-    /// The client does not keep to the protocol.
+    /// The client violated the protocol.
     Broken,
 }
 
-/// One direction.
+/// State of one direction of the relay.
 #[derive(Debug, Default)]
 struct Way {
     frames: Frames,
-    /// The beginning of a message that waits for its rest.
+    /// Bytes read but not forwarded, usually the start of an incomplete message.
     begun: Vec<u8>,
-    /// What the other side has not taken yet.
+    /// Bytes that the receiver has not accepted yet.
     backlog: Backlog,
-    /// What is in `begun` has not been looked at.
+    /// Whether the pending bytes have yet to be scanned.
     is_new: bool,
-    /// Nobody is there any more to take it.
+    /// Whether the receiver has disconnected.
     is_closed: bool,
 }
 
-/// Why a direction ends.
+/// Reason why one direction of the relay stopped.
 enum End {
-    /// Who speaks has gone.
+    /// The sender disconnected.
     Source,
-    /// Who listens has gone.
+    /// The receiver disconnected.
     Sink,
-    /// These are no messages.
+    /// The bytes are not valid protocol messages.
     Broken,
 }
 
-/// Why nothing more is heard of somebody who waits.
+/// Reason why reading ahead from a waiting client stopped.
 #[derive(PartialEq)]
 enum Heard {
-    /// They have gone.
     End,
-    /// There is no room for more.
     Enough,
 }
 
@@ -100,19 +98,20 @@ impl Way {
         Self { is_new: !rest.is_empty(), begun: rest, ..Self::default() }
     }
 
-    /// Whether the side that listens has whole messages and nothing else.
+    /// Checks whether the receiver has received only complete messages.
     fn is_between(&self) -> bool {
         self.frames.is_between() && self.backlog.is_empty()
     }
 
-    /// Keeps what somebody says who has to wait: that they have gone is only heard behind it.
+    /// Buffers input from a peer that has to wait, because its disconnect can only be detected
+    /// after that input.
     fn listen(
         &mut self,
         from: &mut Stream,
         cx: &mut Context<'_>,
         buffer: &mut [u8],
     ) -> Poll<Heard> {
-        // What stays has to fit into the buffer again.
+        // The pending bytes must fit into the shared buffer again.
         while self.begun.len() < WHOLE_MAX {
             let room = &mut buffer[self.begun.len()..WHOLE_MAX];
             let Ok(said) = ready!(read(from, cx, room)) else { return Poll::Ready(Heard::End) };
@@ -122,7 +121,7 @@ impl Way {
         Poll::Ready(Heard::Enough)
     }
 
-    /// Passes on what is there. Ready where something was, which may not be all.
+    /// Forwards available data. `Ready` means that some was processed; there may be more.
     fn pass(
         &mut self,
         cx: &mut Context<'_>,
@@ -170,50 +169,50 @@ impl Way {
     }
 }
 
-/// What the client has missed while the guard holds messages.
+/// Summary of the messages that the commit guard is withholding from the client.
 #[derive(Debug, Clone, Copy, Default)]
 struct Withheld {
-    /// They answer a request.
+    /// Whether they include replies to a request.
     has_replies: bool,
-    /// That request may have committed.
+    /// Whether that request may have committed.
     may_commit: bool,
     /// The number of ReadyForQuery messages among them.
     ready_count: u32,
-    /// The client has the beginning of the first one.
+    /// Whether the client has already received the start of the first one.
     splits_message: bool,
 }
 
-/// A session that works.
+/// An established session between a client and a server.
 pub(crate) struct Relay {
     client: Stream,
     server: Stream,
     up: Way,
     down: Way,
-    /// What they have said to each other.
+    /// Protocol and transaction state.
     pub(crate) talk: Talk,
-    /// Whether a client between two transactions has to wait.
+    /// Whether the client must wait before starting its next transaction.
     pub(crate) is_held: bool,
-    /// What the session may have beside its data, where it can go on elsewhere.
+    /// Tracks session state, if the session can migrate to another server.
     pub(crate) trace: Option<Trace>,
-    /// What its user has seen, where other sessions have to see as much.
+    /// The user's read watermark, if other sessions must read this session's writes.
     pub(crate) sight: Option<Arc<Mutex<Sight>>>,
-    /// The server is to be asked before the next transaction, however soon that comes.
+    /// Whether the state query must run before the next transaction, however soon that starts.
     pub(crate) is_due: bool,
-    /// Whether it was said that the trace is touched.
+    /// Whether a possible state change has been reported as an event.
     is_told: bool,
-    /// Whether the client is still to hear that its transaction is lost.
+    /// Whether the client has yet to be told that its transaction is lost.
     is_lost: bool,
-    /// Whether what the client has begun to say was cancelled before a server heard of it.
+    /// Whether the client's partly received request was canceled before it reached a server.
     is_cancelled: bool,
     pub(crate) guard: CommitGuard,
     withheld: Withheld,
-    /// The client's next statement waits for it.
+    /// The running internal query. The client's next statement waits for it.
     own_query: Option<Box<OwnQuery>>,
     control: Arc<Control>,
 }
 
 impl Relay {
-    /// After a login that both sides have finished.
+    /// Creates a relay after both sides have completed authentication.
     pub(crate) fn new(
         client: Wire,
         server: Wire,
@@ -244,7 +243,7 @@ impl Relay {
         }
     }
 
-    /// Passes on bytes until something else has to be done.
+    /// Relays bytes until an event needs handling.
     pub(crate) async fn next(&mut self) -> Event {
         poll_fn(|cx| BUFFER.with_borrow_mut(|buffer| self.poll(cx, buffer))).await
     }
@@ -301,7 +300,7 @@ impl Relay {
                     Poll::Ready(Err(End::Source)) => return Poll::Ready(Event::ClientGone),
                     Poll::Ready(Err(End::Broken)) => return Poll::Ready(Event::Broken),
                     Poll::Ready(Ok(())) if refused => return Poll::Ready(Event::Lost),
-                    // It may have said why, which the client is to hear.
+                    // The server may have sent an error, which the client should still receive.
                     Poll::Ready(Err(End::Sink)) => {
                         up.is_closed = true;
                         true
@@ -348,7 +347,7 @@ impl Relay {
             }
             talk.received(tag, body);
             guard.observe(tag, body);
-            // Before the client hears of it, and asks by another session.
+            // Must happen before the client sees the reply and reads through another session.
             if let (Some(sight), backend::COMMAND_COMPLETE | backend::READY_FOR_QUERY) =
                 (&sight, tag)
             {
@@ -384,7 +383,7 @@ impl Relay {
         self.down.backlog.send(bytes, &mut self.client, cx).map_err(|_| Event::ClientGone)
     }
 
-    /// Sends the rest of the proxy's own query, and reads its answer.
+    /// Sends the rest of the internal query and reads its response.
     fn read_own_answer(
         &mut self,
         cx: &mut Context<'_>,
@@ -420,12 +419,12 @@ impl Relay {
         Poll::Ready(result)
     }
 
-    /// Whether the session may have something that the server was not asked for.
+    /// Checks whether the session state may have changed since it was last queried.
     pub(crate) fn is_touched(&self) -> bool {
         self.trace.as_ref().is_some_and(|trace| trace.is_touched)
     }
 
-    /// Whether client and server have nothing outstanding, and every message passed as a whole.
+    /// Checks that no request is outstanding and no message is partly forwarded.
     pub(crate) fn rests(&self) -> bool {
         self.talk.is_idle() && self.up.is_between() && self.down.is_between()
     }
@@ -470,7 +469,8 @@ impl Relay {
         may_commit || splits_message || (has_replies && !self.talk.is_within())
     }
 
-    /// The error by which the server ends the session, which the client has not seen; empty where there is none.
+    /// Returns the server's fatal error that has not been forwarded to the client, or an empty
+    /// slice.
     pub(crate) fn last_words(&self) -> &[u8] {
         match frames::head(&self.down.begun) {
             Ok(Some((b'E', length))) => self.down.begun.get(..length).unwrap_or_default(),
@@ -478,8 +478,9 @@ impl Relay {
         }
     }
 
-    /// Goes on with another server, which has let the client in. With a `loss` that server has a failed
-    /// transaction, and the client is told so: at once for what it has asked, else when it goes on with it.
+    /// Switches to another server, on which the client is already authenticated. If `loss` is a
+    /// transaction, that server is in a failed transaction. The client gets an error at once for
+    /// each outstanding request, or else with its next request.
     pub(crate) fn go_on(&mut self, server: Wire, mut news: Vec<u8>, loss: Loss) {
         self.server = server.stream;
         self.guard.discard_held();
@@ -497,7 +498,7 @@ impl Relay {
         (self.up.is_closed, self.is_held) = (false, false);
     }
 
-    /// What the client loses with its server; `None` where nobody can say that.
+    /// Returns what the client would lose with its server, or `None` if that cannot be determined.
     pub(crate) fn loss(&self) -> Option<Loss> {
         if self.withholds_outcome() {
             return None;
@@ -512,7 +513,7 @@ impl Relay {
         self.talk.is_within().then_some(Loss::Transaction { awaited })
     }
 
-    /// Refuses what the client goes on with after its transaction was lost, or has cancelled: one query, or one batch.
+    /// Rejects one query or batch that the client canceled, or sent after its transaction was lost.
     pub(crate) async fn refuse(&mut self) -> std::io::Result<()> {
         let (refusal, status) = match std::mem::take(&mut self.is_cancelled) {
             true => (Refusal::cancelled(), b"I"),
@@ -539,7 +540,8 @@ impl Relay {
         Ok(())
     }
 
-    /// Cancels the query, or the batch, that a client has sent between two transactions and no server has heard of.
+    /// Cancels a query or batch that the client sent between transactions and that has not reached
+    /// a server.
     pub(crate) async fn cancel_waiting(&mut self) {
         if self.withholds_replies() {
             return self.guard.cancel_held();
@@ -553,11 +555,11 @@ impl Relay {
             if let Some(end) = frames::batch(&up.begun) {
                 up.begun.drain(..end);
                 let answer = [Refusal::cancelled().encode_error(), message(b'Z', b"I")].concat();
-                // That the client has gone is found out when it is read.
+                // A disconnect is detected by the next read.
                 let _ = down.backlog.send(&answer, client, cx);
                 *is_cancelled = false;
             } else {
-                // It is too long to be looked at now, and is refused when its turn comes.
+                // The request is too long to buffer now. It is rejected when it is processed.
                 *is_cancelled = up.begun.len() >= WHOLE_MAX;
             }
             up.is_new = !up.begun.is_empty();
@@ -566,7 +568,8 @@ impl Relay {
         .await;
     }
 
-    /// Returns once the client has gone. It has no server meanwhile, and can cancel what waits for one.
+    /// Waits for the client to disconnect while it has no server, and handles its cancel requests
+    /// meanwhile.
     pub(crate) async fn client_gone(&mut self) {
         loop {
             let Self { client, up, control, .. } = self;
@@ -585,7 +588,8 @@ impl Relay {
         }
     }
 
-    /// Whether nothing of the client is passed on for now: it has to wait, and has begun nothing.
+    /// Checks whether forwarding from the client is paused: the session is held and no request is
+    /// in progress.
     fn waits(&self) -> bool {
         let silent = self.up.is_between() && (self.up.is_new || self.up.begun.is_empty());
         self.is_held && !self.is_cancelled && silent && self.talk.is_idle()
@@ -619,7 +623,8 @@ impl Relay {
         let _ = timeout(CANCEL_OUTCOME_TIMEOUT, observe).await;
     }
 
-    /// Leaves the server, and ends the session; tells the client why, where there is something to tell.
+    /// Closes the server connection and ends the session, sending the client the encoded error, if
+    /// any.
     pub(crate) async fn end(self, why: &[u8]) {
         let Self { mut client, server, down, guard, withheld, own_query, .. } = self;
         let is_between = match guard.is_holding() {
@@ -628,7 +633,7 @@ impl Relay {
         };
         drop((server, guard, own_query));
         let mut words = down.backlog.left().to_vec();
-        // Within a message there is no room for another.
+        // An error cannot be inserted in the middle of another message.
         if is_between {
             words.extend(why);
         }
@@ -641,32 +646,33 @@ fn may_commit(talk: &Talk, trace: Option<&Trace>) -> bool {
     !talk.is_within() || trace.is_none_or(|trace| trace.may_commit)
 }
 
-/// What a client loses with its server.
+/// What a client loses when its server is replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Loss {
-    /// Nothing.
     Nothing,
-    /// A transaction that was open, and was not being committed.
+    /// An open transaction that was not being committed.
     Transaction {
-        /// How many answers the client waits for.
+        /// Number of responses that the client is waiting for.
         awaited: u32,
     },
 }
 
-/// The answer to a query in a transaction that is lost.
+/// Returns the response to a query in a lost transaction.
 pub(crate) fn lost() -> Vec<u8> {
     [Refusal::lost().encode_error(), message(b'Z', b"E")].concat()
 }
 
-/// Has a server refuse everything until its client gives a transaction up, which was lost with another server.
+/// Puts a server into a failed transaction, so that it rejects everything until the client rolls
+/// back the transaction that was lost on another server.
 pub(crate) async fn fail(server: &mut Wire) -> std::io::Result<()> {
     let fail = ["BEGIN\0", "ROLLBACK TO SAVEPOINT transaction_lost\0"];
     let fail = fail.map(|sql| message(b'Q', sql.as_bytes())).concat();
     ask(server, &fail, 2, &mut Vec::new()).await.map(drop)
 }
 
-/// Sends messages of the proxy's own, after which the server says `answers` times that it is ready. What it says to
-/// the client is put `aside`. `None` where it refuses a part of it.
+/// Sends internal messages and reads until `ready_count` ReadyForQuery messages have arrived.
+/// Asynchronous messages for the client are appended to `for_client`. Returns `None` if the server
+/// reports an error.
 pub(crate) async fn ask<S>(
     server: &mut Wire<S>,
     messages: &[u8],
@@ -687,7 +693,7 @@ where
                 let columns = columns(&answer[HEAD..]);
                 rows.push(columns.into_iter().map(|column| column.map(<[u8]>::to_vec)).collect());
             }
-            // Settings, notices, and notifications.
+            // ParameterStatus, NoticeResponse and NotificationResponse.
             b'S' | b'N' | b'A' => aside.extend(answer),
             _ => {}
         }

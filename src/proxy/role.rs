@@ -1,4 +1,5 @@
-//! What a server is by its own word: at the login, and where it does not say it by itself, when it is asked.
+//! Detects whether a server is a primary or a standby, from the parameters it reports at login or
+//! else by a query.
 
 use std::time::Duration;
 
@@ -8,31 +9,32 @@ use tokio::time::sleep;
 use crate::login::Failure;
 use crate::wire::Wire;
 
-/// How often a new primary is asked whether it takes writes now.
+/// Interval for checking whether a newly promoted primary accepts writes yet.
 const ASK_AGAIN: Duration = Duration::from_millis(10);
-/// How long that is done: the hold is lifted within milliseconds after it was agreed on.
+/// Time limit for those checks. The hold on writes is lifted within milliseconds of the decision to
+/// lift it.
 const ASK_FOR: Duration = Duration::from_secs(3);
 
-/// Asks what servers before 14 do not say by themselves, and where a hold on writes comes from. Every name
-/// is qualified: the client may have set `search_path`.
+/// Queries what servers before PostgreSQL 14 do not report, and the source of a read-only default.
+/// Every name is schema-qualified because the client may have set `search_path`.
 const QUESTION: &str = "SELECT pg_catalog.pg_is_in_recovery(), s.setting, s.source FROM \
                         pg_catalog.pg_show_all_settings() s WHERE s.name OPERATOR(pg_catalog.=) \
                         'default_transaction_read_only'";
 
-/// What a server is.
+/// The role that a server reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// It takes writes.
+    /// Accepts writes.
     Primary,
-    /// It was promoted, and does not take them yet.
+    /// Promoted, but not accepting writes yet.
     Held,
-    /// It is in recovery.
+    /// In recovery.
     Standby,
-    /// It did not say.
+    /// Not reported.
     Unknown,
 }
 
-/// What a server said of itself at the login.
+/// Role-related ParameterStatus values that a server sent at login.
 #[derive(Debug, Default)]
 pub(crate) struct Said {
     in_recovery: Option<bool>,
@@ -51,7 +53,7 @@ impl Said {
         }
     }
 
-    /// What that means. Where writes are off it may be the client that wants it so, or its role.
+    /// Derives the role. A read-only default may also come from the client or its database role.
     pub(crate) fn role(&self, client_reads_only: bool) -> Role {
         match (self.in_recovery, self.reads_only) {
             (Some(true), _) => Role::Standby,
@@ -62,7 +64,8 @@ impl Said {
     }
 }
 
-/// Asks a server what it is, until it takes writes or is known not to. What it says beside the answer is for the client.
+/// Queries a server's role, retrying while writes are held after a promotion. Asynchronous messages
+/// are appended to `for_client`.
 pub(crate) async fn find_out(
     server: &mut Wire,
     greeting: &mut Vec<u8>,
@@ -79,7 +82,7 @@ pub(crate) async fn find_out(
     }
 }
 
-/// Asks the server what it is. What it says beside the answer is for the client.
+/// Queries a server's role once. Asynchronous messages are appended to `for_client`.
 async fn ask(
     server: &mut Wire,
     greeting: &mut Vec<u8>,
@@ -103,13 +106,14 @@ async fn ask(
 fn judge(row: &[Option<&[u8]>]) -> Role {
     match row {
         [Some(b"t"), ..] => Role::Standby,
-        // Quorate holds writes in the files of the server; a role or a database may have it off for good.
+        // Quorate holds writes through the configuration files. A role or database may be
+        // permanently read-only.
         [_, Some(b"on"), Some(b"configuration file")] => Role::Held,
         _ => Role::Primary,
     }
 }
 
-/// The columns of a row (PostgreSQL manual, section 55.7, DataRow).
+/// Parses the columns of a DataRow (PostgreSQL manual, section 55.7).
 pub(crate) fn columns(body: &[u8]) -> Vec<Option<&[u8]>> {
     let mut rest = body.get(2..).unwrap_or_default();
     let mut out = Vec::new();
@@ -146,7 +150,8 @@ mod tests {
         assert_eq!(role(&[(recovery, "on"), (reads, "off")], false), Role::Standby);
         assert_eq!(role(&[(recovery, "off"), (reads, "off")], false), Role::Primary);
         assert_eq!(role(&[(recovery, "off"), (reads, "on")], true), Role::Primary);
-        // Who wants it has to be asked for, and before 14 everything.
+        // A query is needed to find the source of a read-only default, and always before PostgreSQL
+        // 14.
         assert_eq!(role(&[(recovery, "off"), (reads, "on")], false), Role::Unknown);
         assert_eq!(role(&[("server_version", "13.4")], false), Role::Unknown);
         let asked = |row: [&str; 3]| judge(&row.map(|v| Some(v.as_bytes())));

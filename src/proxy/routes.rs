@@ -1,38 +1,38 @@
-//! Who may serve whom: pure functions of what is known.
+//! The routing table, and pure functions that choose a server from it.
 
 use std::collections::BTreeMap;
 
 use crate::settings::{ClusterSettings, PrimaryReads};
 
-/// Where the servers of all clusters are.
+/// Routing table for all clusters.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Routes {
     /// The clusters by name.
     pub clusters: BTreeMap<String, Cluster>,
 }
 
-/// What is known of one cluster.
+/// Routing information for one cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Cluster {
     /// The highest granted epoch; 0 before the first.
     pub epoch: u64,
-    /// Whether that epoch is over: whoever led in it does not any more.
+    /// Whether that epoch has ended, so that its primary is no longer valid.
     pub ended: bool,
-    /// The primary of that epoch, once it takes writes.
+    /// The primary of that epoch, once it accepts writes.
     pub primary: Option<Server>,
-    /// Whether the primary is about to hand its role over.
+    /// Whether a switchover is about to happen.
     pub handover: bool,
     /// Whether the primary, on this proxy's node, has lost contact with its cluster and may have been replaced.
     pub cut_off: bool,
-    /// The standbys that follow.
+    /// The standbys that are replicating.
     pub standbys: Vec<Standby>,
-    /// Where the cluster stands, in one sentence: clients are told where there is no primary.
+    /// One-sentence cluster status, reported to clients when there is no primary.
     pub summary: String,
     /// The cluster's rules for TCP connections, as lines of `pg_hba.conf` without secrets; `None` if unknown.
     pub hba: Option<Vec<String>>,
 }
 
-/// One PostgreSQL.
+/// Name and address of a PostgreSQL server.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Server {
     /// The member's name.
@@ -41,26 +41,25 @@ pub struct Server {
     pub address: String,
 }
 
-/// A standby that follows the primary.
+/// A standby that replicates from the primary.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Standby {
-    /// Which.
     pub server: Server,
-    /// Bytes of the log that it has not replayed; `None` where that is not known.
+    /// Replay lag in bytes of WAL; `None` if unknown.
     pub lag_bytes: Option<u64>,
-    /// How old what it shows is, in milliseconds; `None` where that is not known.
+    /// Replay lag in milliseconds; `None` if unknown.
     pub lag_ms: Option<u64>,
-    /// Whether the operator wants no reads there.
+    /// Whether the operator has excluded it from read load balancing.
     pub noloadbalance: bool,
 }
 
 impl Cluster {
-    /// Whether a session that began with the primary of `epoch` may go on there.
+    /// Checks whether `epoch` has ended, in which case sessions must leave its primary.
     pub(crate) fn is_over(&self, epoch: u64) -> bool {
         self.epoch > epoch || (self.epoch == epoch && self.ended)
     }
 
-    /// The epoch in which the server at `address` is primary now.
+    /// Returns the current epoch if the server at `address` is its primary.
     pub(crate) fn led_at(&self, address: &str) -> Option<u64> {
         let leads = self.primary.as_ref().is_some_and(|primary| primary.address == address);
         (leads && !self.ended).then_some(self.epoch)
@@ -71,7 +70,7 @@ impl Cluster {
         self.standbys.iter().map(|standby| &standby.server).chain(&self.primary)
     }
 
-    /// Why nobody takes writes.
+    /// Explains why no server accepts writes.
     pub(crate) fn why_no_primary(&self) -> String {
         match (self.epoch, self.summary.as_str()) {
             (0, "") => "the control plane has not been heard of yet".to_owned(),
@@ -80,8 +79,9 @@ impl Cluster {
         }
     }
 
-    /// Whom a client that only reads is led to: of the standbys that are recent enough the one with the
-    /// fewest sessions. `busy` has their number, `tried` the addresses that did not work just now.
+    /// Chooses the server for a read-only client: of the standbys within the lag limits, the one
+    /// with the fewest sessions. `session_count` returns that number, and `tried` lists addresses
+    /// that just failed.
     pub(crate) fn reader<'a>(
         &'a self,
         settings: &ClusterSettings,
@@ -160,7 +160,7 @@ mod tests {
         assert_eq!(chosen(&cluster, &fallback, "", ""), "b");
         assert_eq!(chosen(&cluster, &fallback, "b", ""), "c");
         assert_eq!(chosen(&cluster, &fallback, "bcc", ""), "b");
-        // One that lags or did not answer is left out; then there is the primary.
+        // Lagging and unreachable standbys are skipped. The primary is the fallback.
         assert_eq!(chosen(&cluster, &fallback, "bbb", "c"), "b");
         assert_eq!(chosen(&cluster, &fallback, "", "bc"), "a");
         assert_eq!(chosen(&cluster, &fallback, "", "abc"), "");
@@ -185,7 +185,7 @@ mod tests {
     fn an_epoch_is_over_once_it_is_closed_or_another_one_is_granted() {
         let cluster = cluster();
         assert!(!cluster.is_over(2) && cluster.is_over(1));
-        // A proxy that knows more than it is told now: an older leader does not take that back.
+        // The proxy has seen a newer epoch than these routes: a stale leader must not end it.
         assert!(!cluster.is_over(3));
         assert!(Cluster { ended: true, ..cluster }.is_over(2));
     }

@@ -1,7 +1,8 @@
-//! SCRAM-SHA-256 (RFC 5802 and 7677), both ends of it, without a password.
+//! Server and client sides of SCRAM-SHA-256 (RFC 5802 and 7677), without knowledge of the password.
 //!
-//! The proxy lets a client in by the verifier that PostgreSQL keeps of its password. What the client proves by
-//! that is enough to log in for it, also at another server: all members have the same verifiers.
+//! The proxy authenticates a client against the verifier that PostgreSQL stores. The client's proof
+//! reveals its ClientKey, which is enough to log in on its behalf at any member, because all
+//! members have the same verifiers.
 
 use std::fmt;
 use std::sync::{Arc, LazyLock};
@@ -13,13 +14,14 @@ use sha2::{Digest as _, Sha256};
 
 use crate::credentials::{CheckedBy, CredentialRegistry, RoleCredentials, RoleId};
 
-/// The name of the method, as PostgreSQL offers it.
+/// SASL mechanism name.
 pub(crate) const NAME: &str = "SCRAM-SHA-256";
-/// The same, bound to an encrypted connection.
+/// SASL mechanism name with channel binding.
 pub(crate) const BOUND_NAME: &str = "SCRAM-SHA-256-PLUS";
-/// How it is bound: to the certificate that the client was shown (RFC 5929, section 4).
+/// Channel binding type: the hash of the server certificate (RFC 5929, section 4).
 const BOUND: &str = "p=tls-server-end-point";
-/// Most iterations that are computed for a password of our own: a server could ask for hours.
+/// Maximum iteration count when deriving keys from a password. A server could otherwise demand
+/// hours of work.
 const ITERATIONS_MAX: u32 = 1_000_000;
 
 /// PostgreSQL's defaults, which a mock exchange imitates.
@@ -28,7 +30,7 @@ const SALT_BYTES: usize = 16;
 
 type Hash = [u8; 32];
 
-/// This is no exchange, or not by who says so.
+/// A SCRAM message is malformed, or its proof is wrong.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Wrong;
 
@@ -42,36 +44,37 @@ fn xor(a: Hash, b: &[u8]) -> Hash {
     std::array::from_fn(|i| a[i] ^ b.get(i).copied().unwrap_or_default())
 }
 
-/// Takes as long whatever differs.
+/// Compares in constant time.
 pub(crate) fn same(a: &[u8], b: &[u8]) -> bool {
     a.len() == b.len() && a.iter().zip(b).fold(0, |all, (a, b)| all | (a ^ b)) == 0
 }
 
-/// A number that nobody can guess, as text.
+/// Generates a random nonce in Base64.
 fn nonce() -> Result<String, Wrong> {
     let mut bytes = [0; 18];
     getrandom::fill(&mut bytes).map_err(|_| Wrong)?;
     Ok(BASE64.encode(bytes))
 }
 
-/// The value of an attribute that has to come next: `r=...`.
+/// Returns the value of the next attribute, which must be `name`, as in `r=...`.
 fn attribute<'a>(parts: &mut impl Iterator<Item = &'a str>, name: &str) -> Result<&'a str, Wrong> {
     parts.next().and_then(|part| part.strip_prefix(name)?.strip_prefix('=')).ok_or(Wrong)
 }
 
-/// What the last message has of the first one and of the connection: by how it is bound, and to what.
+/// Builds the `c=` attribute of the client-final-message from the GS2 header and the channel
+/// binding data.
 fn header(bound: &str, end_point: Option<&[u8]>) -> String {
     BASE64.encode([bound.as_bytes(), b",,", end_point.unwrap_or_default()].concat())
 }
 
-/// What PostgreSQL keeps of a password.
+/// A SCRAM verifier, as PostgreSQL stores it.
 #[derive(Clone)]
 pub(crate) struct Verifier {
     iterations: u32,
     salt: Vec<u8>,
     stored_key: Hash,
     server_key: Hash,
-    /// The role that it belongs to, and where keys that are proved against it are recorded.
+    /// The verifier's role, and the registry that records keys proven against it.
     pub(crate) role: Option<(RoleId, Arc<CredentialRegistry>)>,
 }
 
@@ -91,7 +94,7 @@ impl fmt::Debug for Verifier {
 }
 
 impl Verifier {
-    /// Reads what is in `pg_authid`: `SCRAM-SHA-256$<iterations>:<salt>$<StoredKey>:<ServerKey>`.
+    /// Parses the `pg_authid` format: `SCRAM-SHA-256$<iterations>:<salt>$<StoredKey>:<ServerKey>`.
     pub(crate) fn read(text: &str) -> Option<Self> {
         let (head, keys) = text.strip_prefix(NAME)?.strip_prefix('$')?.split_once('$')?;
         let ((iterations, salt), (stored, server)) = (head.split_once(':')?, keys.split_once(':')?);
@@ -113,7 +116,7 @@ impl Verifier {
             Some(first) => (first.iterations, first.salt.clone()),
             None => (DEFAULT_ITERATIONS, sign(SECRET.as_bytes(), &[user])[..SALT_BYTES].to_vec()),
         };
-        // Nobody knows a preimage of this stored key.
+        // No preimage of this stored key is known.
         Self { iterations, salt, stored_key: [0; 32], server_key: [0; 32], role: None }
     }
 
@@ -122,20 +125,20 @@ impl Verifier {
         same(&Sha256::digest(keys.client_key), &self.stored_key)
     }
 
-    /// Whether a server that asks by `first` has the same one.
+    /// Checks whether a server-first-message has this verifier's salt and iteration count.
     pub(crate) fn is_of(&self, first: &ServerFirst) -> bool {
         self.salt == first.salt && self.iterations == first.iterations
     }
 }
 
-/// What is enough to log in.
+/// The SCRAM keys that suffice to log in.
 #[derive(Clone)]
 pub(crate) struct Keys {
     client_key: Hash,
     server_key: Hash,
     iterations: u32,
     salt: Arc<[u8]>,
-    /// What the sessions of the same role share; `None` until the role is identified.
+    /// State shared by sessions of the same role; `None` until the role is identified.
     pub(crate) role: Option<Arc<RoleCredentials>>,
 }
 
@@ -154,7 +157,7 @@ impl fmt::Debug for Keys {
 }
 
 impl Keys {
-    /// Those of a password, for a server that has asked by `first`.
+    /// Derives the keys from a password, with the salt and iteration count in `first`.
     pub(crate) fn of_password(password: &[u8], first: &ServerFirst) -> Result<Self, Wrong> {
         // As in PostgreSQL, a password that SASLprep cannot normalize is used as bytes.
         let text = std::str::from_utf8(password).ok();
@@ -186,19 +189,19 @@ impl Keys {
     }
 }
 
-/// The proxy as the one that lets somebody in: what was said so far.
+/// Server side of a SCRAM exchange, which authenticates a client.
 #[derive(Debug)]
 pub(crate) struct Door {
     verifier: Verifier,
-    /// What the client has to repeat of its first message.
+    /// The `c=` attribute that the client must send in its final message.
     header: String,
     nonce: String,
     said: String,
 }
 
 impl Door {
-    /// After the client's first message. Returns what is to be sent. With `end_point` the client has chosen to bind
-    /// the login to the connection.
+    /// Handles the client-first-message and returns the server-first-message. `end_point` is set if
+    /// the client chose channel binding.
     pub(crate) fn open(
         verifier: Verifier,
         first: &str,
@@ -215,7 +218,7 @@ impl Door {
             return Err(Wrong);
         }
         let mut attributes = bare.split(',');
-        // PostgreSQL has the user from the first packet, and takes no notice of this one.
+        // PostgreSQL takes the user name from the startup message and ignores this one.
         attribute(&mut attributes, "n")?;
         let theirs = attribute(&mut attributes, "r")?;
         if theirs.is_empty() {
@@ -229,7 +232,8 @@ impl Door {
         Ok((Self { verifier, header, nonce, said }, answer))
     }
 
-    /// After the client's proof. Returns what is to be sent, and what the proxy logs in by for it.
+    /// Verifies the client's proof. Returns the server-final-message and the keys for logging in on
+    /// the client's behalf.
     pub(crate) fn judge(self, last: &str) -> Result<(String, Keys), Wrong> {
         let (without, proof) = last.rsplit_once(",p=").ok_or(Wrong)?;
         let mut attributes = without.split(',');
@@ -254,7 +258,7 @@ impl Door {
     }
 }
 
-/// What a server asks by.
+/// A parsed server-first-message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ServerFirst {
     text: String,
@@ -275,21 +279,21 @@ impl ServerFirst {
     }
 }
 
-/// The proxy as the one that wants to be let in.
+/// Client side of a SCRAM exchange, which logs the proxy in at a server.
 #[derive(Debug)]
 pub(crate) struct Guest {
     header: String,
     nonce: String,
 }
 
-/// A server that is to show that it knows the verifier, too.
+/// The expected server-final-message, which proves that the server knows the verifier.
 #[derive(Debug)]
 pub(crate) struct Host {
     expected: String,
 }
 
 impl Guest {
-    /// Returns what is to be sent first. With `end_point` the login is bound to the connection.
+    /// Returns the client-first-message. With `end_point`, the exchange uses channel binding.
     pub(crate) fn knock(end_point: Option<&[u8]>) -> Result<(Self, String), Wrong> {
         let nonce = nonce()?;
         let binding = if end_point.is_some() { BOUND } else { "n" };
@@ -297,7 +301,7 @@ impl Guest {
         Ok((Self { header: header(binding, end_point), nonce }, first))
     }
 
-    /// Reads what the server asks by.
+    /// Parses the server-first-message.
     pub(crate) fn hear(&self, first: &str) -> Result<ServerFirst, Wrong> {
         let mut attributes = first.split(',');
         let nonce = attribute(&mut attributes, "r")?;
@@ -314,7 +318,7 @@ impl Guest {
         })
     }
 
-    /// Returns the proof that is to be sent, and what the server has to answer.
+    /// Returns the expected server signature and the client-final-message.
     pub(crate) fn prove(self, keys: &Keys, first: &ServerFirst) -> (Host, String) {
         let without = format!("c={},r={}", self.header, first.nonce);
         let said = format!("n=,r={},{},{without}", self.nonce, first.text);
@@ -327,7 +331,7 @@ impl Guest {
 }
 
 impl Host {
-    /// Whether the server has shown it.
+    /// Checks the server-final-message.
     pub(crate) fn is_known(&self, last: &str) -> bool {
         last == self.expected
     }
@@ -387,7 +391,7 @@ mod tests {
         }
     }
 
-    /// Somebody between the two shows each of them another certificate.
+    /// A man in the middle makes the two sides see different certificates.
     #[test]
     fn a_bound_login_holds_for_one_connection_alone() {
         let (known, keys) = verifier("secret", b"some salt", 10);
@@ -396,7 +400,7 @@ mod tests {
         let (door, asked) = Door::open(known.clone(), &first, Some(b"ours")).unwrap();
         let heard = guest.hear(&asked).unwrap();
         assert_eq!(door.judge(&guest.prove(&keys, &heard).1).unwrap_err(), Wrong);
-        // Who has chosen to bind it does so.
+        // A client that chose the channel binding mechanism must use binding.
         assert!(Door::open(known, "n,,n=,r=a", Some(b"ours")).is_err());
     }
 

@@ -1,4 +1,4 @@
-//! The life of a session: its first packet, a server for it, and what happens to it there.
+//! Lifecycle of a client session: startup, server selection, login, and the relay loop.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,22 +29,23 @@ use crate::touch::Trace;
 use crate::tunnel::Tunnel;
 use crate::wire::Wire;
 
-/// A client that is gone is noticed after this time, and three probes within as long again.
+/// TCP keepalive idle time. A dead client is detected after this time plus three probes within the
+/// same time again.
 const CLIENT_IDLE: Duration = Duration::from_secs(60);
-/// Pause before a server is tried again that could not be had.
+/// Delay before retrying an unavailable server.
 pub(crate) const PAUSE: Duration = Duration::from_millis(50);
-/// How long it may take until a promotion is known here.
+/// Maximum wait for the routes to show a promotion.
 const NEWS: Duration = Duration::from_secs(2);
-/// How long after a change a server is asked what the session has: more changes may follow.
+/// Delay between a possible state change and the state query, because more changes may follow.
 const REST: Duration = Duration::from_secs(1);
-/// The state query is cancelled after this time, because the client's next statement waits for it.
+/// The state query is canceled after this time, because the client's next statement waits for it.
 const STATE_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long it may take to cancel a query.
+/// Timeout for sending a cancel request.
 const CANCEL: Duration = Duration::from_secs(2);
 
-/// What a port leads to, and what holds for its clients.
+/// A listening port: its cluster, routing mode and client settings.
 pub(crate) struct Port {
-    /// What it is called: `rw`, `ro`, `pool` or `auto`.
+    /// Port name: `rw`, `ro`, `pool` or `auto`.
     pub(crate) name: &'static str,
     pub(crate) address: SocketAddr,
     pub(crate) kind: Kind,
@@ -52,81 +53,83 @@ pub(crate) struct Port {
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) entrance: Arc<Entrance>,
     pub(crate) reach: Arc<Reach>,
-    /// Whether its clients share servers.
+    /// Set if the port uses transaction pooling.
     pub(crate) sharing: Option<Sharing>,
-    /// Longest wait for a server.
+    /// Maximum wait for a server.
     pub(crate) wait: Duration,
-    /// Longest time for the first packet, and for a login.
+    /// Timeout for the startup packet, and for authentication.
     pub(crate) login: Duration,
 }
 
-/// How the clients of a port share servers.
+/// Transaction pooling configuration of a port.
 pub(crate) struct Sharing {
     pub(crate) pools: Arc<Pools>,
     pub(crate) spread: Spread,
 }
 
-/// What standbys carry out for clients that share servers, where they are far enough.
+/// Selects which pooled transactions go to standbys that have caught up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Spread {
     Nothing,
-    /// What is known to only read.
+    /// Those known to be read-only.
     Reads,
     All,
 }
 
 impl Port {
-    /// Until when somebody waits for a server who begins to now. The time at the gate of a switchover does not count.
+    /// Returns the deadline for a wait for a server that starts now. Time spent paused for a
+    /// switchover does not count.
     pub(crate) fn deadline(&self) -> Instant {
         self.place.now().gate.unwrap_or_else(Instant::now) + self.wait
     }
 
-    /// Whether it is the port for reads.
+    /// Checks whether this is the read-only port.
     pub(crate) fn only_reads(&self) -> bool {
         self.kind == Kind::Ro || self.sharing.as_ref().is_some_and(|s| s.spread == Spread::All)
     }
 }
 
-/// A session that works.
+/// An established session with a dedicated server connection.
 pub(crate) struct Session {
     pub(crate) relay: Relay,
     pub(crate) open: Open,
     pub(crate) at: At,
-    /// By what its server knows it.
+    /// Cancel key of the server connection.
     pub(crate) key: Option<Key>,
-    /// What it needs to go on with the next primary; `None` where it cannot.
+    /// State needed to migrate to the next primary; `None` if the session cannot migrate.
     pub(crate) baggage: Option<Box<Baggage>>,
-    /// It is for replication: what it has under way has no end that could be waited for.
+    /// Whether this is a replication connection, which cannot be drained because its request never
+    /// completes.
     pub(crate) replicates: bool,
-    /// When the running state query is cancelled.
+    /// Deadline for canceling the running state query.
     state_deadline: Option<Instant>,
 }
 
-/// What a session takes along.
+/// Data needed to re-create a session on another server.
 pub(crate) struct Baggage {
     pub(crate) start: Start,
     pub(crate) keys: Keys,
-    /// What it has, by the last word of its server; `None` where that is not known.
+    /// Session state as last reported by the server; `None` if unknown.
     pub(crate) state: Option<State>,
 }
 
-/// Where a session is.
+/// The server chosen for a session.
 pub(crate) struct At {
     pub(crate) name: String,
     pub(crate) address: String,
-    /// The epoch in which it may be there, where that is the primary.
+    /// The server's epoch, if it is the primary.
     pub(crate) epoch: Option<u64>,
     pub(crate) _seat: Option<Seat>,
 }
 
 /// Serves one client.
 pub(crate) async fn serve(stream: TcpStream, from: SocketAddr, port: Arc<Port>) {
-    // Beyond the limit there is no room even for an answer.
+    // Far beyond the limit, the connection is dropped without an error message.
     let Some(mut connected) = port.sessions.connect(from) else { return };
     let client = Wire::new(stream, CLIENT_IDLE);
-    // A login needs more room than the session after it.
+    // Boxed because the login future is larger than the session that follows.
     match Box::pin(begin(client, &port, &mut connected)).await {
-        // Each has the room that it needs, and not that of the other kind.
+        // Boxed so that each kind of session allocates only its own future.
         Some(Begun::Alone(session)) => Box::pin(run(*session, &port)).await,
         Some(Begun::Sharing(client, welcome)) => {
             Box::pin(pool::serve(client, &port, *welcome)).await;
@@ -138,13 +141,13 @@ pub(crate) async fn serve(stream: TcpStream, from: SocketAddr, port: Arc<Port>) 
     }
 }
 
-/// A client that was let in.
+/// An admitted client, by kind of session.
 enum Begun {
-    /// It has a server for itself.
+    /// Has a dedicated server connection.
     Alone(Box<Session>),
-    /// It shares servers.
+    /// Uses transaction pooling.
     Sharing(Wire, Box<pool::Welcome>),
-    /// It encrypts with its server.
+    /// Uses TLS passthrough to its server.
     Tunnel(Wire, Box<Tunnel>),
 }
 
@@ -168,7 +171,7 @@ async fn begin(client: Wire, port: &Port, connected: &mut Connected) -> Option<B
         },
         Err(refusal) => Err(refusal.into()),
     };
-    // By a password that it has told the proxy, a client can be logged in anywhere.
+    // With the client's SCRAM keys, the proxy can log it in at any server.
     let shares = |start: &Start, entered: &Entered| {
         let can = entered.keys.is_some() && start.replication == Replication::No;
         port.sharing.is_some() && can
@@ -195,7 +198,7 @@ async fn begin(client: Wire, port: &Port, connected: &mut Connected) -> Option<B
             let guard = CommitGuard::new(port, &start, keys.as_ref());
             let mut relay = Relay::new(client, server, guard, open.control.clone());
             relay.sight = port.place.user_sight(&start);
-            // A new session has nothing.
+            // A new session has no state.
             let state = Some(State::default());
             let replicates = start.replication != Replication::No;
             let keys = keys.filter(|_| port.kind == Kind::Rw);
@@ -223,7 +226,7 @@ async fn begin(client: Wire, port: &Port, connected: &mut Connected) -> Option<B
     None
 }
 
-/// Leads a client to a server of its port that lets it in. Until then the client waits, for a while.
+/// Finds a suitable server and authenticates the client there, retrying until the port's deadline.
 async fn lead(client: &mut Wire, port: &Port, start: &Start) -> Result<(Entered, At), Failure> {
     let deadline = port.deadline();
     let (mut tried, mut last, mut proved) = (Vec::new(), None::<String>, None);
@@ -234,7 +237,7 @@ async fn lead(client: &mut Wire, port: &Port, start: &Start) -> Result<(Entered,
         };
         let Some(at) = found else {
             if !tried.is_empty() && Instant::now() < deadline {
-                // Everybody was tried: once more, after a pause.
+                // All servers were tried. Start over after a delay.
                 tried.clear();
                 sleep_until(deadline.min(Instant::now() + PAUSE)).await;
                 continue;
@@ -260,7 +263,7 @@ async fn lead(client: &mut Wire, port: &Port, start: &Start) -> Result<(Entered,
             }
             Err(failure) => Err(failure),
         };
-        // Who can be let in once more waits for the right server.
+        // A client whose keys allow another login waits for the right server.
         let entered = entered.and_then(|entered| match entered.role {
             Role::Standby | Role::Held if port.kind == Kind::Rw && entered.keys.is_some() => {
                 Err(Failure::Elsewhere("it does not take writes by its own word".to_owned()))
@@ -301,7 +304,7 @@ pub(crate) fn nobody(port: &Port, last: Option<String>) -> Refusal {
     Refusal::nobody(text)
 }
 
-/// Returns once whoever was primary in this epoch is it no more. Never for a standby.
+/// Waits until `epoch` has ended. Never returns for a standby, which has no epoch.
 pub(crate) async fn over(place: &Place, epoch: Option<u64>) {
     match epoch {
         Some(epoch) => place.over(epoch).await,
@@ -309,8 +312,8 @@ pub(crate) async fn over(place: &Place, epoch: Option<u64>) {
     }
 }
 
-/// Where a client of this port goes. Whoever is in `tried` did not work a moment ago; if only they are
-/// left, the answer is `None` at once.
+/// Chooses a server for a client of this port. Returns `None` immediately if only the servers in
+/// `tried`, which just failed, are left.
 pub(crate) async fn choose(port: &Port, deadline: Instant, tried: &[String]) -> Option<At> {
     match port.kind {
         Kind::Rw => {
@@ -331,7 +334,7 @@ pub(crate) async fn choose(port: &Port, deadline: Instant, tried: &[String]) -> 
     }
 }
 
-/// A client and a server that know of each other.
+/// A server connection whose client has completed startup.
 struct Greeted {
     server: Wire,
     open: Open,
@@ -340,7 +343,7 @@ struct Greeted {
     keys: Option<Keys>,
 }
 
-/// Tells the client that it is in, where the server is what the port promises.
+/// Completes the client's startup, if the server's role matches the port.
 async fn greet(
     client: &mut Wire,
     port: &Port,
@@ -350,7 +353,8 @@ async fn greet(
 ) -> Result<Greeted, Failure> {
     let Entered { server, key, okay, greeting, role, keys } = entered;
     if port.kind == Kind::Ro && at.epoch.is_none() && matches!(role, Role::Primary | Role::Held) {
-        // It was promoted a moment ago: then it will be known as the primary.
+        // The standby may have just been promoted, in which case the routes will soon show it as
+        // primary.
         at.epoch = promoted(port, &at.address).await;
     }
     let name = &at.name;
@@ -377,8 +381,8 @@ async fn greet(
     Ok(Greeted { server, open, at, key, keys })
 }
 
-/// The epoch in which the server at `address` is primary, once that is known, where the primary may serve
-/// reads.
+/// Waits for the routes to show `address` as primary and returns its epoch, if the primary may
+/// serve reads.
 async fn promoted(port: &Port, address: &str) -> Option<u64> {
     if port.place.settings.primary_reads == PrimaryReads::Never {
         return None;
@@ -386,9 +390,9 @@ async fn promoted(port: &Port, address: &str) -> Option<u64> {
     port.place.find(Instant::now() + NEWS, |now| now.cluster.led_at(address)).await
 }
 
-/// Passes on what client and server say, and does what the session is told.
+/// Runs the session: relays messages and handles control signals.
 async fn run(mut session: Session, port: &Port) {
-    // What became known during the login was told to nobody.
+    // Route changes during login were not signaled to this session.
     let mut orders = order::LOOK;
     session.tell(port);
     loop {
@@ -417,7 +421,7 @@ async fn run(mut session: Session, port: &Port) {
             if session.at.epoch.is_none()
                 && let Some(epoch) = now.cluster.led_at(&session.at.address)
             {
-                // Its standby was promoted: from now on it is a session of that epoch.
+                // The standby was promoted, so the session now belongs to that epoch.
                 if port.place.settings.primary_reads == PrimaryReads::Never {
                     let name = &session.at.name;
                     let text = format!("{name} is primary now, and primary_reads is \"never\"");
@@ -436,7 +440,7 @@ async fn run(mut session: Session, port: &Port) {
         }
         orders = match session.next(port).await {
             Event::Orders(orders) => orders,
-            // It is asked what it has once it rests.
+            // The state is queried once the session is idle.
             Event::Touched => 0,
             Event::Rests => {
                 session.query_state();
@@ -493,7 +497,8 @@ impl Session {
         }
     }
 
-    /// Waits for the next event. If the session's state may have changed, that is [`Event::Rests`] after a while.
+    /// Waits for the next event. If the session's state may have changed, that is [`Event::Rests`]
+    /// after a delay.
     async fn next(&mut self, port: &Port) -> Event {
         if let Some(deadline) = self.state_deadline {
             if let Ok(event) = timeout_at(deadline, self.relay.next()).await {
@@ -507,20 +512,21 @@ impl Session {
             return Event::Touched;
         }
         if self.relay.is_touched() {
-            // Where the primary is about to stop there is no time to lose.
+            // Skip the delay if the primary is about to stop.
             if !self.relay.is_due
                 && !self.relay.is_held
                 && let Ok(event) = timeout(REST, self.relay.next()).await
             {
                 return event;
             }
-            // One that is always busy would hardly ever be found at rest.
+            // A busy session would rarely be found idle, so force the query before its next
+            // transaction.
             self.relay.is_due = true;
         }
         self.relay.next().await
     }
 
-    /// Notes whether it can go on elsewhere.
+    /// Publishes whether the session can migrate.
     fn tell(&self, port: &Port) {
         let bound = self.at.epoch.and_then(|_| moving::bound(self, port));
         self.open.control.note.bound(bound);
@@ -533,7 +539,7 @@ impl Session {
         }
     }
 
-    /// Takes the result of the state query. Without one the session continues, but cannot move.
+    /// Stores the result of the state query. Without one the session continues, but cannot migrate.
     fn record_state(&mut self, rows: Option<Vec<Row>>) {
         self.state_deadline = None;
         let Some(baggage) = &mut self.baggage else { return };
@@ -544,8 +550,8 @@ impl Session {
     }
 }
 
-/// Has a server cancel what it does for the session with this key. It closes the connection once that is
-/// done.
+/// Sends a CancelRequest for `key`, and waits for the server to close the connection, which signals
+/// completion.
 pub(crate) async fn cancel(port: &Port, address: &str, key: &Key) {
     let ask = async {
         let mut server = port.reach.connect(address).await.ok()?;

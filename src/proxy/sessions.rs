@@ -1,7 +1,7 @@
-//! All sessions: how many there are, by which key each can be cancelled, and how they are told of news.
+//! Registry of all sessions: connection limits, cancel keys, and control signals.
 //!
-//! The lock is taken where a session begins and ends, where a query is cancelled and where a primary
-//! changes: never while a query passes.
+//! The lock is taken when a session starts or ends, a query is canceled, or the primary changes. It
+//! is never taken while relaying a query.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
@@ -22,25 +22,25 @@ use crate::opening::Key;
 use crate::scram::same;
 use crate::settings::Settings;
 
-/// Longest wait of somebody who cancels a query.
+/// Maximum time that a cancel request waits for its session to handle it.
 const CANCEL: Duration = Duration::from_secs(3);
 
-/// Locks whatever nobody leaves half changed.
+/// Locks a mutex and ignores poisoning. Only for data that is never left half updated.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What a session is to do, as bits.
+/// Control signals for a session, as bit flags.
 pub(crate) mod order {
-    /// Cancel what the server does.
+    /// Cancel the running query.
     pub(crate) const CANCEL: u8 = 1;
-    /// Look at what is known of the cluster.
+    /// Recheck the cluster's routes.
     pub(crate) const LOOK: u8 = 2;
-    /// End.
+    /// Terminate the session.
     pub(crate) const END: u8 = 4;
 }
 
-/// The way to one session.
+/// Handle for signaling a session and reading its status.
 #[derive(Debug, Default)]
 pub(crate) struct Control {
     orders: AtomicU8,
@@ -48,18 +48,18 @@ pub(crate) struct Control {
     cancelled: Notify,
     /// Whether an administrator has terminated the session.
     killed: AtomicBool,
-    /// How it is.
+    /// The session's published status.
     pub(crate) note: Note,
 }
 
 impl Control {
-    /// Tells the session to do something.
     fn order(&self, order: u8) {
         self.orders.fetch_or(order, Ordering::SeqCst);
         self.waker.wake();
     }
 
-    /// What it is to do since it asked last; 0 for nothing. The task of `cx` is woken for the next order.
+    /// Takes the pending signals (0 for none), and registers the task of `cx` to be woken by the
+    /// next one.
     pub(crate) fn take(&self, cx: &Context<'_>) -> u8 {
         self.waker.register(cx.waker());
         match self.orders.load(Ordering::SeqCst) {
@@ -68,7 +68,7 @@ impl Control {
         }
     }
 
-    /// Waits for this order, and leaves the others.
+    /// Waits for one signal, and leaves the others pending.
     pub(crate) async fn ordered(&self, order: u8) {
         poll_fn(|cx| {
             self.waker.register(cx.waker());
@@ -85,13 +85,13 @@ impl Control {
         if !self.killed.load(Ordering::SeqCst) {
             return Refusal::ending();
         }
-        // The same words as for `pg_terminate_backend`, which applications may look for.
+        // Same text as for `pg_terminate_backend`, which applications may match on.
         let message = "terminating connection due to administrator command".to_owned();
         let hint = "An administrator ended this connection with `hactl proxy kill`.".to_owned();
         Refusal { message, hint, ..Refusal::ending() }
     }
 
-    /// The query was cancelled, or there was none.
+    /// Reports that the cancel request has been handled, whether or not a query was running.
     pub(crate) fn cancelled(&self) {
         self.cancelled.notify_waiters();
     }
@@ -109,7 +109,7 @@ struct Entry {
 }
 
 impl Entry {
-    /// Leaves out what only the pools know.
+    /// Describes the client, without the fields that only the pools know.
     fn info(&self, key_pid: u32) -> ClientInfo {
         let note = &self.control.note;
         let (state, state_age) = note.state();
@@ -163,8 +163,8 @@ impl Sessions {
         lock(&self.inner)
     }
 
-    /// Counts a connection, before anything is known of it. There is room for some more than may become
-    /// clients, so that those are told why they cannot; beyond that there is not even an answer.
+    /// Counts a new connection before its startup packet is read. Some connections beyond the limit
+    /// are accepted so that they can be sent an error; any more get `None`.
     pub(crate) fn connect(self: &Arc<Self>, peer: SocketAddr) -> Option<Connected> {
         let mut inner = self.lock();
         if inner.clients >= with_room(self.clients_max) {
@@ -181,8 +181,8 @@ impl Sessions {
         })
     }
 
-    /// Cancels the query of the session with this key. Returns once that is done, or after a while; `false`
-    /// where there is no such session.
+    /// Cancels the query of the session with this key, and waits for that with a timeout. Returns
+    /// `false` if there is no such session.
     pub(crate) async fn cancel(&self, key: &Key) -> bool {
         let control = match self.lock().open.get(&key.pid) {
             Some(entry) if same(&entry.secret, &key.secret) => entry.control.clone(),
@@ -196,14 +196,14 @@ impl Sessions {
         true
     }
 
-    /// Tells all sessions of a cluster to do something.
+    /// Signals all sessions of a cluster.
     pub(crate) fn order(&self, cluster: &str, order: u8) {
         let inner = self.lock();
         let of_it = inner.open.values().filter(|entry| *entry.cluster == *cluster);
         of_it.for_each(|entry| entry.control.order(order));
     }
 
-    /// Whether the primary of a cluster can stop without a loss to any session.
+    /// Checks whether the cluster's primary can stop without any session losing work.
     pub(crate) fn are_drained(&self, cluster: &str) -> bool {
         let inner = self.lock();
         inner
@@ -212,7 +212,7 @@ impl Sessions {
             .all(|entry| entry.control.note.is_drained() || *entry.cluster != *cluster)
     }
 
-    /// Ends all sessions, those too that are about to begin.
+    /// Terminates all sessions, including those still starting.
     pub(crate) fn end(&self) {
         let mut inner = self.lock();
         inner.ending = true;
@@ -243,13 +243,13 @@ impl Sessions {
         }
     }
 
-    /// What is to be told of the clients of a cluster.
+    /// Collects the client statistics of a cluster.
     pub(crate) fn account(&self, cluster: &str) -> Account {
         let mut account = Account { cluster: cluster.to_owned(), ..Account::default() };
         let inner = self.lock();
         let open = inner.open.values().filter(|entry| *entry.cluster == *cluster);
         open.for_each(|entry| account.add(&entry.who, &entry.control.note));
-        // Whoever was admitted and is not in yet waits for a server.
+        // Clients that were admitted but have no session yet are waiting for a server.
         let admitted = inner.users.iter().filter(|((of, _), _)| of == cluster);
         let admitted: usize = admitted.map(|(_, count)| count).sum();
         drop(inner);
@@ -259,12 +259,12 @@ impl Sessions {
         account
     }
 
-    /// How many connections of clients there are.
+    /// Returns the number of client connections.
     pub(crate) fn count(&self) -> usize {
         self.lock().clients
     }
 
-    /// Returns once there is none.
+    /// Waits until there are no client connections.
     pub(crate) async fn emptied(&self) {
         loop {
             let mut empty = std::pin::pin!(self.empty.notified());
@@ -277,23 +277,23 @@ impl Sessions {
     }
 }
 
-/// A connection that counts, for as long as this is held.
+/// Counts a connection against the limits while it is held.
 pub(crate) struct Connected {
     sessions: Arc<Sessions>,
-    /// Where the client is.
+    /// The client's IP address.
     pub(crate) address: IpAddr,
     /// The client's TCP port; 0 if a load balancer is in between.
     pub(crate) client_port: u16,
     /// The database in its startup message.
     pub(crate) database: String,
-    /// Whether it counts for that address.
+    /// Whether the connection is counted against the per-address limit.
     is_located: bool,
     user: Option<(String, String)>,
 }
 
 impl Connected {
-    /// Counts it for the address of its client. `false` where there is no room even for an answer: one machine cannot
-    /// keep all others out by connections that say nothing.
+    /// Counts the connection against its client's address. Returns `false` if it must be dropped
+    /// without a response, so that one host cannot lock out the others with idle connections.
     pub(crate) fn locate(&mut self, address: IpAddr) -> bool {
         if std::mem::replace(&mut self.address, address) != address {
             self.client_port = 0;
@@ -305,7 +305,8 @@ impl Connected {
         *count <= with_room(max)
     }
 
-    /// Makes a client of it, where there is room for one more. `user` is empty where only its server will know that.
+    /// Admits the client if the connection limits allow it. `user` is empty if only the server will
+    /// learn the name.
     pub(crate) fn admit(&mut self, cluster: &str, user: &str) -> Result<(), Refusal> {
         let sessions = self.sessions.clone();
         let mut inner = sessions.lock();
@@ -339,8 +340,8 @@ impl Connected {
         Ok(())
     }
 
-    /// Opens a session that can be cancelled by a key of its own. The secret is as long as the one of the
-    /// server. The key has the process ID `backend_pid`, unless another session has that already.
+    /// Registers a session with its own cancel key. The secret has the same length as the server's.
+    /// The key's process ID is `backend_pid`, unless another session already uses it.
     pub(crate) fn open(
         &self,
         (cluster, port): (&Arc<str>, &'static str),
@@ -360,7 +361,7 @@ impl Connected {
                 )));
             }
             let (pid, secret) = random.split_at(4);
-            // Some clients take it for a number with a sign.
+            // Some clients read the process ID as a signed integer.
             let random_pid = pid.iter().fold(0, |n, b| n << 8 | u32::from(*b)) >> 1;
             // Above Linux's PID_MAX_LIMIT, so that it is never mistaken for a backend.
             let pid = backend_pid.take().unwrap_or(random_pid | 1 << 30);
@@ -388,12 +389,12 @@ impl Connected {
     }
 }
 
-/// A limit with room for those that are only refused, or come to cancel a query.
+/// Adds headroom to a limit, for connections that are only refused or that carry a cancel request.
 fn with_room(max: usize) -> usize {
     max + max / 8 + 8
 }
 
-/// Counts one less.
+/// Decrements a count, and removes the entry at zero.
 fn leave<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) {
     match counts.get_mut(key) {
         Some(count) if *count > 1 => *count -= 1,
@@ -417,12 +418,11 @@ impl Drop for Connected {
     }
 }
 
-/// A session that is known, for as long as this is held.
+/// Keeps a session registered while it is held.
 pub(crate) struct Open {
     sessions: Arc<Sessions>,
-    /// By what its client can cancel a query.
+    /// The cancel key given to the client.
     pub(crate) key: Key,
-    /// What it is told.
     pub(crate) control: Arc<Control>,
 }
 

@@ -1,8 +1,8 @@
 //! Finds the names of custom settings, such as `app.tenant`, in what a client sends.
 //!
-//! PostgreSQL lists these settings nowhere, so their values can only be asked for by name. A name that is found in
-//! error costs one lookup. A name that is missed loses its value when the session moves; it never leaks, because a
-//! reset clears all settings.
+//! PostgreSQL does not list these settings, so their values can only be queried by name. A false
+//! match costs one lookup. A missed name loses its value when the session migrates; it never leaks,
+//! because a reset clears all settings.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +29,7 @@ pub(crate) struct SettingNames {
     pub(crate) saw_builtin: bool,
 }
 
-/// The name in lower case, if it is valid for a custom setting.
+/// Returns the name in lower case, if it is valid for a custom setting.
 pub(crate) fn custom_name(text: &[u8]) -> Option<String> {
     if text.len() > NAME_MAX || !text.contains(&b'.') {
         return None;

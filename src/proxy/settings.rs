@@ -1,4 +1,4 @@
-//! What the operator wants of the proxy.
+//! Configuration types of the proxy.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,67 +9,66 @@ pub use quorate_config::{
 
 use crate::verifiers::Source;
 
-/// Everything that a proxy is told before it starts.
+/// Startup configuration of a proxy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
-    /// The clusters that it leads to.
     pub clusters: Vec<ClusterSettings>,
-    /// Most clients at a time.
+    /// Maximum number of concurrent clients.
     pub clients_max: usize,
-    /// Most sessions of one user at a time, for each cluster; `None` for no such bound.
+    /// Maximum number of concurrent sessions per user and cluster; `None` for no limit.
     pub user_clients_max: Option<usize>,
-    /// Most connections from one address at a time; `None` for no such bound.
+    /// Maximum number of concurrent connections per client address; `None` for no limit.
     pub address_clients_max: Option<usize>,
-    /// Most servers that are shared, for each user and database at each member.
+    /// Maximum number of pooled server connections per user, database and member.
     pub pool_size: usize,
     /// Further limits and timeouts of the pools.
     pub pool: PoolSettings,
-    /// Longest wait of a client for a server.
+    /// Maximum time that a client waits for a server.
     pub wait: Duration,
-    /// How long a client may take for its first packet and its login, without that wait.
+    /// Timeout for the startup packet and authentication, not counting the wait for a server.
     pub login: Duration,
-    /// Longest time for which new transactions wait before a switchover stops the old primary.
+    /// Maximum time for which new transactions are paused before a switchover stops the old
+    /// primary.
     pub drain: Duration,
-    /// Whether only clients are let in that encrypt.
+    /// Whether clients must use TLS.
     pub encryption_required: bool,
-    /// Whether the way to servers is encrypted.
+    /// TLS mode for server connections.
     pub server_encryption: ServerEncryption,
-    /// Load balancers, which say first whose connection they pass on.
+    /// Networks of load balancers that send a PROXY protocol header.
     pub balancers: Vec<Network>,
-    /// How many threads serve clients.
+    /// Number of worker threads.
     pub threads: usize,
 }
 
-/// The ports of one cluster.
+/// Ports and routing settings of one cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterSettings {
-    /// Its name.
     pub name: String,
-    /// Where clients are led to the primary.
+    /// Address of the port that routes to the primary.
     pub rw: Option<SocketAddr>,
-    /// Where clients are led to a standby.
+    /// Address of the port that routes to a standby.
     pub ro: Option<SocketAddr>,
-    /// Where clients share servers: each has one of the primary for the time of a transaction.
+    /// Address of the transaction pooling port for the primary.
     pub pool: Option<SocketAddr>,
-    /// The same, where standbys carry out what only reads.
+    /// Address of the transaction pooling port with read/write splitting.
     pub auto: Option<SocketAddr>,
-    /// Most bytes of the log that a standby may lack for reads.
+    /// Maximum replay lag, in bytes of WAL, of a standby that serves reads.
     pub lag_bytes_max: Option<u64>,
-    /// How old what it shows may be, in milliseconds.
+    /// Maximum replay lag, in milliseconds, of a standby that serves reads.
     pub lag_ms_max: Option<u64>,
-    /// Whether the primary serves reads of `ro`.
+    /// Whether the primary serves clients of the `ro` port.
     pub primary_reads: PrimaryReads,
-    /// Whose writes a client of `auto` and `ro` is to see at least.
+    /// Read-your-writes scope for the `auto` and `ro` ports.
     pub consistency: Consistency,
-    /// With whom clients encrypt.
+    /// TLS termination or passthrough.
     pub encryption: Encryption,
     /// Whether the proxy checks `pg_hba.conf` against the client's own address and encryption.
     pub enforce_hba: bool,
-    /// Where the passwords' verifiers are asked for. Without, sessions end with their primary.
+    /// Source of SCRAM verifiers. Without one, sessions end with their primary.
     pub verifiers: Option<Source>,
 }
 
-/// What a port is for.
+/// The kind of server that a port routes to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// The primary.

@@ -1,21 +1,22 @@
-//! What a session has beside its data, as its server tells it, and how another server gives it the same.
+//! Captures a session's state (settings, role, prepared statements, `LISTEN` channels) and restores
+//! it on another server.
 //!
-//! Every name of the question is qualified, and the question disturbs nothing: it goes by a prepared statement
-//! with a name of its own, so that the client's statement without a name stays.
+//! The state query schema-qualifies every name. It runs as a named prepared statement, so that the
+//! client's unnamed statement survives.
 
 use quorate_pgwire::frames::message;
 
 use crate::prepared;
 use crate::setting_names::SettingNames;
 
-/// The name of our own statement.
+/// Name of the state query's prepared statement and portal.
 const OWN: &str = "quorate_proxy";
 
 /// The settings that belong to one transaction and not to the session.
 pub(crate) const TRANSACTION_SETTINGS: [&str; 3] =
     ["transaction_isolation", "transaction_read_only", "transaction_deferrable"];
 
-/// Kinds of rows: the question and [`State::read`] have to agree on them.
+/// The state query. Its first column is a row kind that [`State::read`] must understand.
 const QUESTION: &str = "\
 SELECT 'setting', name, setting, '' FROM pg_catalog.pg_show_all_settings() \
   WHERE source OPERATOR(pg_catalog.=) 'session' \
@@ -36,17 +37,17 @@ UNION ALL SELECT 'pin', 'it holds an advisory lock', '', '' FROM pg_catalog.pg_l
   WHERE locktype OPERATOR(pg_catalog.=) 'advisory' \
   AND pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid()";
 
-/// A text as SQL, whatever `standard_conforming_strings` is.
+/// Quotes a string literal, for any value of `standard_conforming_strings`.
 pub(crate) fn literal(text: &str) -> String {
     format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
 }
 
-/// A name as a quoted SQL identifier.
+/// Quotes an SQL identifier.
 pub(crate) fn identifier(text: &str) -> String {
     format!("\"{}\"", text.replace('"', "\"\""))
 }
 
-/// The messages that ask for the state, with these settings of the application.
+/// Builds the messages of the state query, which also reads the given custom settings.
 pub(crate) fn question(names: &SettingNames) -> Vec<u8> {
     let mut sql = QUESTION.to_owned();
     for name in names.iter().map(|name| literal(name)) {
@@ -54,7 +55,7 @@ pub(crate) fn question(names: &SettingNames) -> Vec<u8> {
         sql.push_str(&format!(" UNION ALL SELECT 'setting', {name}, {value}, ''"));
     }
     let parse = [OWN.as_bytes(), b"\0", sql.as_bytes(), b"\0\0\0"].concat();
-    // Portal, statement, and nothing more.
+    // Portal and statement names, with no formats or parameters.
     let bind = [OWN.as_bytes(), b"\0", OWN.as_bytes(), b"\0\0\0\0\0\0\0"].concat();
     let execute = [OWN.as_bytes(), b"\0\0\0\0\0"].concat();
     let close = |kind: &[u8]| message(b'C', &[kind, OWN.as_bytes(), b"\0"].concat());
@@ -69,25 +70,25 @@ pub(crate) fn question(names: &SettingNames) -> Vec<u8> {
     .concat()
 }
 
-/// What a session has.
+/// Session state that must be restored when the session migrates.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(crate) struct State {
     settings: Vec<(String, String)>,
     role: Option<String>,
-    /// Prepared by SQL: the statements that do so.
+    /// The SQL `PREPARE` statements.
     sql: Vec<String>,
-    /// Prepared by the protocol: name, text, numbers of the types.
+    /// Statements prepared through the extended protocol: name, text and parameter type OIDs.
     statements: Vec<(String, String, Vec<u32>)>,
     channels: Vec<String>,
-    /// Why it cannot be had elsewhere.
+    /// Reason why the state cannot be restored on another server.
     pub(crate) pinned: Option<String>,
 }
 
 impl State {
-    /// By the rows of the answer. `user` is who logged in.
+    /// Parses the result of the state query. `user` is the login user.
     pub(crate) fn read(rows: &[Vec<Option<Vec<u8>>>], user: &str) -> Self {
         let mut state = Self::default();
-        // What is written in another way would be quoted wrongly.
+        // Text in another encoding would be quoted incorrectly.
         let encoding = rows.iter().find(|row| row.first() == Some(&Some(b"encoding".to_vec())));
         let encoding = encoding.and_then(|row| row.get(1)?.as_deref());
         let is_ascii = rows.iter().flatten().flatten().all(|text| text.is_ascii());
@@ -103,7 +104,8 @@ impl State {
             let (Some(kind), Some(name)) = (text(0), text(1)) else { continue };
             let value = text(2);
             match (kind.as_str(), value) {
-                // Those of a transaction come and go with it. One without a value was never set.
+                // Transaction settings end with their transaction. A setting without a value was
+                // never set.
                 ("setting", Some(value)) if !TRANSACTION_SETTINGS.contains(&name.as_str()) => {
                     state.settings.push((name, value));
                 }
@@ -138,7 +140,8 @@ impl State {
         self.statements.iter().any(|(name, ..)| name.as_bytes() == wanted)
     }
 
-    /// The messages that make a new session the same, and how often the server will be ready after them.
+    /// Returns the messages that restore this state in a new session, and the number of
+    /// ReadyForQuery replies to expect.
     pub(crate) fn restore(&self) -> (Vec<u8>, usize) {
         let (mut out, mut answers) = (Vec::new(), 0);
         let mut run = |sql: &str| {
@@ -151,7 +154,8 @@ impl State {
         let channels = self.channels.iter().map(|c| format!("LISTEN {}", identifier(c)));
         channels.for_each(|sql| run(&sql));
         self.settings.iter().for_each(|(name, value)| run(&set(name, value)));
-        // After the settings, which the role may not be allowed to make, and before the statements, which may need it.
+        // The role comes after the settings, which it may lack the privilege to set, and before the
+        // statements, which may need it.
         self.role.iter().for_each(|role| run(&set("role", role)));
         self.sql.iter().for_each(|sql| run(sql));
         for (name, sql, types) in &self.statements {

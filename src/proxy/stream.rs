@@ -1,7 +1,7 @@
-//! One connection, plain or encrypted, to whom ever it leads.
+//! A plain or TLS connection to a client or a server.
 //!
-//! An encrypted one keeps what the other side has not taken yet. It goes out when it is flushed, and while something is
-//! waited for. A plain one has nothing to flush, and pays nothing for it.
+//! A TLS stream buffers data that the peer has not accepted yet, and sends it on a flush or while
+//! waiting to read. A plain stream has nothing to flush and no such overhead.
 
 use std::future::poll_fn;
 use std::io;
@@ -16,34 +16,33 @@ use tokio_rustls::{TlsConnector, TlsStream};
 
 use crate::certificate::{Certificate, PROTOCOL, end_point};
 
-/// A connection.
+/// A TCP connection, with or without TLS.
 #[derive(Debug)]
 pub(crate) enum Stream {
-    /// As it is.
     Plain(TcpStream),
-    /// Encrypted, by either side of a greeting. Apart, since most of it is needed for that greeting only.
+    /// Either side of a TLS connection. Boxed because it is large, mostly with handshake state.
     Tls(Box<Tls>),
 }
 
-/// An encrypted connection.
+/// A TLS connection and what is known about its peer.
 #[derive(Debug)]
 pub(crate) struct Tls {
     stream: TlsStream<TcpStream>,
-    /// What a login on it is bound to.
+    /// Channel binding data (`tls-server-end-point`).
     end_point: Option<Box<[u8]>>,
-    /// Whether the other side may hear secrets whatever the login is bound to.
+    /// Whether secrets may be sent to the peer without channel binding.
     is_trusted: bool,
 }
 
 impl Tls {
-    /// Sends what the other side has not taken yet, as far as it takes it now: whoever waits for an answer has to be
-    /// heard first.
+    /// Sends as much buffered data as possible, because a reply can only come after the request has
+    /// gone out.
     fn go_on(&mut self, cx: &mut Context<'_>) {
-        // Where that fails there may be a last word to be read.
+        // After a failed write there may still be a final error to read.
         let _ = Pin::new(&mut self.stream).poll_flush(cx);
     }
 
-    /// Whether the other side has said something that nobody has read, once that is known.
+    /// Polls for unread data. Ready with `false` if the peer has disconnected.
     fn look(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
         self.go_on(cx);
         let said = ready!(Pin::new(&mut self.stream).poll_fill_buf(cx));
@@ -51,11 +50,11 @@ impl Tls {
     }
 }
 
-/// Says that this is the end, and no accident, where the other side can hear it at once: PostgreSQL writes every other
-/// end into its log.
+/// Sends `close_notify` if that does not block, because PostgreSQL logs every other way of closing
+/// a TLS connection.
 impl Drop for Tls {
     fn drop(&mut self) {
-        // Whoever has gone hears nothing.
+        // The peer may already be gone.
         let _ = match &mut self.stream {
             TlsStream::Client(stream) => {
                 let (socket, session) = stream.get_mut();
@@ -71,7 +70,7 @@ impl Drop for Tls {
     }
 }
 
-/// Writes what a socket takes without waiting.
+/// Non-blocking writer for a socket.
 struct AtOnce<'a>(&'a TcpStream);
 
 impl io::Write for AtOnce<'_> {
@@ -84,20 +83,20 @@ impl io::Write for AtOnce<'_> {
     }
 }
 
-/// How far the other side of a login is known.
+/// How far the peer of a login has been authenticated.
 pub(crate) trait Known {
-    /// By what a login can be bound to this connection alone.
+    /// Returns the channel binding data of this connection, if any.
     fn end_point(&self) -> Option<&[u8]> {
         None
     }
 
-    /// Whether it may hear secrets whatever the login is bound to.
+    /// Checks whether secrets may be sent to the peer without channel binding.
     fn is_trusted(&self) -> bool {
         true
     }
 }
 
-/// It is on the same machine.
+/// The peer is on the same host, so it is trusted.
 impl Known for UnixStream {}
 
 impl Known for Stream {
@@ -116,11 +115,10 @@ impl Known for Stream {
     }
 }
 
-/// What a greeting begins with, where it is the first thing that a client says.
+/// First byte of a TLS handshake record, which identifies direct TLS negotiation.
 const GREETING: u8 = 0x16;
 
 impl Stream {
-    /// Whether it is encrypted.
     pub(crate) fn is_encrypted(&self) -> bool {
         matches!(self, Self::Tls(_))
     }
@@ -134,8 +132,8 @@ impl Stream {
         Ok((socket.local_addr()?, socket.peer_addr()?))
     }
 
-    /// Has this thread hear of it from now on, and no other one that would have to wake it. `None` where the other
-    /// side has gone. An encrypted one stays where it is.
+    /// Re-registers the socket with this thread's runtime, which avoids cross-thread wakeups.
+    /// Returns `None` if the peer has disconnected. A TLS stream stays where it is.
     pub(crate) fn come_here(self) -> Option<Self> {
         let Self::Plain(stream) = self else { return Some(self) };
         let stream = stream.into_std().ok()?;
@@ -147,7 +145,7 @@ impl Stream {
         Some(Self::Plain(TcpStream::from_std(stream).ok()?))
     }
 
-    /// Whether a client that has said nothing yet begins to encrypt at once.
+    /// Checks whether a new client starts a TLS handshake directly, without an SSLRequest.
     pub(crate) async fn greets(&self) -> bool {
         let mut first = [0];
         match self {
@@ -158,7 +156,8 @@ impl Stream {
         }
     }
 
-    /// Encrypts with a client. One that did not ask before has to name the protocol that it speaks.
+    /// Performs the server side of a TLS handshake. A client that sent no SSLRequest must negotiate
+    /// the protocol through ALPN.
     pub(crate) async fn accept(self, certificate: &Certificate, named: bool) -> io::Result<Self> {
         let Self::Plain(stream) = self else { return Ok(self) };
         let stream = certificate.acceptor.accept(stream).await?;
@@ -169,14 +168,15 @@ impl Stream {
         Ok(Self::Tls(Box::new(Tls { stream, end_point, is_trusted: true })))
     }
 
-    /// Encrypts with a server that has agreed to it. `is_trusted` judges its certificates.
+    /// Performs the client side of a TLS handshake with a server that has agreed to TLS.
+    /// `is_trusted` verifies its certificate chain.
     pub(crate) async fn connect(
         self,
         connector: &TlsConnector,
         is_trusted: impl FnOnce(&[CertificateDer<'_>]) -> bool,
     ) -> io::Result<Self> {
         let Self::Plain(stream) = self else { return Ok(self) };
-        // It is not told whom we want: it has one certificate alone.
+        // No server name is sent, because the server has only one certificate.
         let name = ServerName::from(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
         let stream = connector.connect(name, stream).await?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
@@ -184,8 +184,8 @@ impl Stream {
         Ok(Self::Tls(Box::new(Tls { stream: stream.into(), end_point, is_trusted })))
     }
 
-    /// Returns once the other side has gone that is to wait. One that speaks meanwhile is there, and what it says can
-    /// be read after that.
+    /// Waits for a waiting peer to disconnect. Never returns if the peer sends data, which remains
+    /// readable.
     pub(crate) async fn gone(&mut self) {
         let speaks = match self {
             Self::Plain(stream) => matches!(stream.peek(&mut [0]).await, Ok(1..)),
@@ -251,7 +251,7 @@ mod tests {
     use super::*;
     use crate::reach::connector;
 
-    /// Both ends of an encrypted connection.
+    /// Returns both ends of a TLS connection.
     async fn pair() -> (Stream, Stream) {
         let key = KeyPair::generate().unwrap();
         let own = CertificateParams::new(Vec::new()).unwrap().self_signed(&key).unwrap();
@@ -269,7 +269,7 @@ mod tests {
         (server, client)
     }
 
-    /// Says so much that the other side does not take all of it yet.
+    /// Writes until data stays buffered, and returns the number of bytes written.
     async fn fill(stream: &mut Stream) -> usize {
         let mut said = 0;
         poll_fn(|cx| {
@@ -285,7 +285,7 @@ mod tests {
         .await
     }
 
-    /// A slow client gets the end of an answer, though nobody flushes any more.
+    /// A slow client receives the end of a response even without another flush.
     #[tokio::test]
     async fn what_was_said_goes_out_while_something_is_waited_for() {
         let (mut server, mut client) = pair().await;

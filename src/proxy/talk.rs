@@ -29,14 +29,14 @@ enum Sent {
 enum CopyIn {
     None,
     Running,
-    /// It has failed, and the server may have ignored some of the Syncs that are outstanding.
+    /// The COPY has failed, and the server may have ignored some of the outstanding Syncs.
     Uncertain,
 }
 
 /// The protocol state of a session.
 #[derive(Debug)]
 pub(crate) struct Talk {
-    /// The oldest first.
+    /// Unanswered messages, oldest first.
     outstanding: VecDeque<Sent>,
     /// How many of them expect a ReadyForQuery.
     awaited: u32,
@@ -119,7 +119,7 @@ impl Talk {
             {
                 self.outstanding.push_back(Sent::CopyEnd);
             }
-            // Flush begins nothing.
+            // Flush starts no request.
             _ => {}
         }
     }
@@ -275,7 +275,7 @@ mod tests {
         // The error came before the first read, so both Syncs are answered.
         check(&["PBESg.!Sxii", "PBESgxi.!Si", "PBESg.!SQxiici"], &["PBESg.!Sxi", "PBESg.!SQxii"]);
         assert_eq!(after("PBESg.!Sxi").awaited(), None);
-        // It came later, so only the second is.
+        // The error came after the first read, so only the second Sync is answered.
         check(
             &["PBESg.!Sri", "PBESgr.!Si", "Qg.r!i", "PBESg.!SxiQci"],
             &["PBESg.r", "PBESg.!SQri"],

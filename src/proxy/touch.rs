@@ -1,8 +1,8 @@
 //! Estimates from its text whether a statement may commit, or may change the session's state.
 //!
-//! The estimate errs on the side of caution: quotes are ignored, so a word inside a string counts too. It decides how
-//! soon the server is asked for the session's state. It cannot see what triggers and views do, so the isolation of
-//! pooled clients does not depend on it.
+//! The estimate is conservative: quotes are ignored, so a word inside a string counts too. It
+//! decides how soon the session state is queried from the server. It cannot see what triggers and
+//! views do, so the isolation of pooled clients does not depend on it.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use quorate_pgwire::sql::{blank, split_cstring as name};
 
 use crate::setting_names::SettingNames;
 
-/// Statements that begin so change data at most.
+/// First keywords of statements that change at most data, never session state. Sorted.
 const HARMLESS: &[&str] = &[
     "abort",
     "analyze",
@@ -40,7 +40,8 @@ const HARMLESS: &[&str] = &[
     "with",
 ];
 
-/// What may stand before a parenthesis: words of SQL, types, and functions that change no session. Sorted.
+/// Words that may precede a parenthesis without changing session state: SQL keywords, types and
+/// built-in functions. Sorted.
 const KNOWN: &[&str] = &[
     "abs",
     "age",
@@ -209,36 +210,37 @@ const BINDS_BACKEND: &[&str] = &[
     "pg_start_backup",
 ];
 
-/// What statements may do beside reading and writing.
+/// Possible effects of a query string beyond reading and writing data.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Effect {
-    /// They may change what the session is.
+    /// May change session state.
     pub(crate) touches: bool,
-    /// They may make something final: they commit, or go on by themselves after a transaction was given up.
+    /// May commit, explicitly or by running a statement in autocommit after a rollback.
     pub(crate) commits: bool,
-    /// They may give a transaction up, so that what follows stands alone.
+    /// May roll back, so that the following statements run outside the transaction.
     gives_up: bool,
-    /// They call `lastval` or `currval` before anything in them could have used a sequence.
+    /// Calls `lastval` or `currval` before anything in the string could have used a sequence.
     asks_number: bool,
-    /// They call `nextval`, or insert rows.
+    /// Calls `nextval`, or inserts rows.
     takes_number: bool,
-    /// They seed the random number generator.
+    /// Calls `setseed`.
     seeds: bool,
-    /// They call a replication or backup function whose state belongs to the backend, and cannot be listed.
+    /// Calls a replication or backup function whose state belongs to the backend and cannot be
+    /// listed.
     binds_backend: bool,
-    /// They call `current_setting`.
+    /// Calls `current_setting`.
     reads_setting: bool,
-    /// They call `set_config`.
+    /// Calls `set_config`.
     writes_setting: bool,
-    /// They may refer to prepared statements by name, or list them.
+    /// May refer to prepared statements by name, or list them.
     pub(crate) names_statements: bool,
 }
 
 impl Effect {
-    /// By their text, in one pass: every query is looked at.
+    /// Analyzes a query string in a single pass, because this runs for every query.
     pub(crate) fn of(text: &[u8]) -> Self {
         let mut effect = Self::default();
-        // Whether what comes next is the name of a table or an alias, which its columns may follow.
+        // Whether the next word is a table name or an alias, which a column list may follow.
         let (mut names, mut named) = (false, false);
         let (mut updates, mut inserts) = (false, false);
         for word in words(text) {
@@ -280,7 +282,8 @@ impl Effect {
         effect
     }
 
-    /// The same by a text that may be a beginning only: then the rest may do anything.
+    /// Analyzes a text that may be truncated. If it is, the rest is assumed to change state and
+    /// commit.
     pub(crate) fn of_part(text: &[u8], is_whole: bool) -> Self {
         match is_whole {
             true => Self::of(text),
@@ -289,14 +292,14 @@ impl Effect {
     }
 }
 
-/// What a session may have beside its data.
+/// Tracks from a client's messages how its session state may have changed.
 #[derive(Debug, Default)]
 pub(crate) struct Trace {
-    /// Something may have changed since the server was asked last.
+    /// Whether the state may have changed since it was last queried.
     pub(crate) is_touched: bool,
-    /// Settings with a dot in their name, which the server lists nowhere.
+    /// Names of custom settings, which the server does not list.
     pub(crate) names: SettingNames,
-    /// What cannot be taken elsewhere, and is shown nowhere.
+    /// Reason why the session cannot migrate, for state that no query reveals.
     pub(crate) pinned: Option<&'static str>,
     /// The caller keeps track of prepared statements itself, so Parse and Close do not set `is_touched`.
     pub(crate) ignores_statements: bool,
@@ -306,15 +309,17 @@ pub(crate) struct Trace {
     pub(crate) took_number: bool,
     /// `lastval` or `currval` has been called for an earlier transaction, since the caller cleared this.
     pub(crate) asked_number: bool,
-    /// What is under way may make something final: nobody can say then what became of it.
+    /// Whether the outstanding requests may commit. If the server is lost, their outcome is
+    /// unknown.
     pub(crate) may_commit: bool,
-    /// What is under way may give its transaction up.
+    /// Whether the outstanding requests may roll back.
     gives_up: bool,
-    /// The statement without a name.
+    /// Effect of the unnamed statement.
     unnamed: Effect,
-    /// Those with one that may change the session, or end a transaction.
+    /// Named statements that may change session state or end a transaction.
     named: BTreeMap<Box<[u8]>, Effect>,
-    /// Portals that end a transaction. They may be run in a later batch than the one that binds them.
+    /// Portals that end a transaction. They may be executed in a later batch than the one that
+    /// binds them.
     portals: Vec<(Box<[u8]>, Effect)>,
 }
 
@@ -353,7 +358,7 @@ impl Trace {
             return;
         }
         self.is_touched |= !self.ignores_statements;
-        // The effects add up, because the server refuses this Parse if the name is taken.
+        // The effects accumulate, because the server rejects this Parse if the name is taken.
         if effect.touches || effect.commits || effect.gives_up {
             let known = self.named.entry(statement.into()).or_default();
             known.touches |= effect.touches;
@@ -390,7 +395,7 @@ impl Trace {
         self.took_number |= effect.takes_number;
     }
 
-    /// The client has sent the message that runs a portal.
+    /// Records an Execute message.
     fn execute(&mut self, body: &[u8]) {
         let portal = self.portals.iter().position(|(portal, _)| **portal == *name(body).0);
         let effect = portal.map(|i| self.portals.swap_remove(i).1);
@@ -402,7 +407,7 @@ impl Trace {
         self.gives_up |= effect.gives_up;
     }
 
-    /// The server has answered all that was sent. Without a transaction it has no portals.
+    /// Records that the server has answered all requests. Outside a transaction it has no portals.
     pub(crate) fn answered(&mut self, is_within: bool) {
         (self.may_commit, self.gives_up) = (false, false);
         if !is_within {
@@ -411,7 +416,7 @@ impl Trace {
         }
     }
 
-    /// Forgets the statements that the server does not have any more.
+    /// Forgets the statements that the server no longer has.
     pub(crate) fn keep(&mut self, has: impl Fn(&[u8]) -> bool) {
         self.named.retain(|name, _| has(name));
     }
@@ -437,7 +442,7 @@ impl Trace {
     }
 }
 
-/// Whether a message only gives a transaction up.
+/// Checks whether a Query or Parse message starts with `ROLLBACK` or `ABORT`.
 pub(crate) fn gives_up(tag: u8, body: &[u8]) -> bool {
     let text = match tag {
         b'Q' => body,
@@ -447,19 +452,19 @@ pub(crate) fn gives_up(tag: u8, body: &[u8]) -> bool {
     words(text).next().is_some_and(|w| w.is("rollback") || w.is("abort"))
 }
 
-/// Whether statements may change what the session is.
+/// Checks whether a query string may change session state.
 pub(crate) fn touches(text: &[u8]) -> bool {
     Effect::of(text).touches
 }
 
-/// A word of a text, without a look at quotes: what stands in them only makes a statement suspicious.
+/// A word of a query string. Quotes are ignored, so quoted text can only cause false positives.
 pub(crate) struct Word<'a> {
     pub(crate) text: &'a [u8],
-    /// It begins a statement.
+    /// Whether it starts a statement.
     pub(crate) is_first: bool,
-    /// A parenthesis follows.
+    /// Whether a parenthesis follows.
     is_called: bool,
-    /// Nothing but blanks and the quotes of names stands between it and the word before.
+    /// Whether only whitespace and identifier quotes separate it from the previous word.
     is_next: bool,
 }
 
@@ -472,12 +477,12 @@ impl Word<'_> {
         self.text.get(..word.len()).is_some_and(|text| text.eq_ignore_ascii_case(word.as_bytes()))
     }
 
-    /// Without any schema.
+    /// Strips any schema qualifier.
     fn last(&self) -> Self {
         Self { text: self.text.rsplit(|b| *b == b'.').next().unwrap_or_default(), ..*self }
     }
 
-    /// Without the schema of PostgreSQL's own names.
+    /// Strips a `pg_catalog` qualifier.
     pub(crate) fn unqualified(&self) -> Self {
         let schema = "pg_catalog.";
         let skipped = if self.begins(schema) { schema.len() } else { 0 };
@@ -493,10 +498,10 @@ impl Word<'_> {
 pub(crate) fn words(text: &[u8]) -> impl Iterator<Item = Word<'_>> {
     let of_word =
         |b: &u8| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'.' | b'$') || *b >= 0x80;
-    // Frameworks say in a comment before a statement who asks.
+    // Frameworks often prefix a statement with a comment that names the caller.
     let mut at = blank(text).unwrap_or(text.len());
     let (mut is_first, mut is_unsure) = (true, false);
-    // Whether the end of a line may be that of a comment, and how far comments were looked into.
+    // Whether a newline may end a comment, and the offset up to which comments have been scanned.
     let (mut has_dashes, mut looked) = (false, 0);
     std::iter::from_fn(move || {
         let mut is_next = true;
@@ -505,7 +510,8 @@ pub(crate) fn words(text: &[u8]) -> impl Iterator<Item = Word<'_>> {
             match rest.first()? {
                 b if of_word(b) => {}
                 b => {
-                    // That semicolon may stand in quotes, so nobody can say where this statement begins.
+                    // The semicolon may have been inside quotes, so the start of this statement is
+                    // uncertain.
                     is_unsure |= is_first && begins_comment(rest);
                     is_first |= *b == b';' || is_unsure;
                     has_dashes |= rest.starts_with(b"--");
@@ -522,7 +528,7 @@ pub(crate) fn words(text: &[u8]) -> impl Iterator<Item = Word<'_>> {
             let next = at + text[at..].iter().take_while(is_gap).count();
             let is_called = match &text[next..] {
                 after if !begins_comment(after) => after.starts_with(b"("),
-                // To look again and again into comments within comments would take quadratic time.
+                // Rescanning nested comments would take quadratic time.
                 _ if next < looked => true,
                 after => {
                     looked = next + blank(after).unwrap_or(after.len());
@@ -608,13 +614,13 @@ mod tests {
         let mut trace = Trace::default();
         trace.sent(b'Q', b"SET App.Tenant = '1.5'; SELECT 1\0", true);
         assert!(trace.is_touched && trace.names.iter().eq(["app.tenant"]));
-        // As a parameter of a statement that has a name.
+        // A name passed as a parameter of a named statement.
         trace = Trace::default();
         trace.sent(b'P', b"s1\0SELECT set_config($1, $2, false)\0\0\0", true);
         trace.is_touched = false;
         trace.sent(b'B', b"\0s1\0\0\0\0\x02\0\0\0\x08app.user\0\0\0\x01a\0\0", true);
         assert!(trace.is_touched && trace.names.iter().eq(["app.user"]), "{trace:?}");
-        // Neither the names of columns are settings, nor what stands in parameters.
+        // Column names are not settings.
         trace.names = SettingNames::default();
         trace.sent(b'Q', b"SELECT own(u.id) FROM u\0", true);
         assert!(trace.is_touched && trace.names.iter().count() == 0, "{trace:?}");
@@ -647,7 +653,7 @@ mod tests {
         let (bind, run) = ((b'B', &b"\0s\0\0\0\0\0\0\0"[..]), (b'E', &b"\0\0\0\0\0"[..]));
         assert!(!commits(&[prepare]) && commits(&[prepare, bind, run]));
         assert!(!commits(&[other, bind, run]) && commits(&[prepare, other, bind, run]));
-        // What follows a rollback is a transaction of its own.
+        // A statement after a rollback runs in its own transaction.
         let (rollback, insert) =
             ((b'Q', &b"ROLLBACK\0"[..]), (b'Q', &b"INSERT INTO t SELECT\0"[..]));
         assert!(!commits(&[insert, rollback]) && commits(&[rollback, insert]));
@@ -683,9 +689,9 @@ mod tests {
         assert!(!touches(&mut trace, b"\0s1\0"));
     }
 
-    /// What may stand before a call in a query, and looks like what a name follows.
+    /// Text that may precede a call in a query, and that resembles the context of a table name.
     const BEFORE: &str = "('as', |\"update\", |x AS \"table\", |/\\* into \\*/ |-- as\n|'a/\\*', |'--', |t\\.a, ){0,4}";
-    /// What may stand between a function and its parenthesis.
+    /// Text that may separate a function name from its parenthesis.
     const GAP: &str = "( |\n|\x0b|/\\* a /\\* b \\*/ \\*/|-- c\n){0,3}";
 
     proptest! {

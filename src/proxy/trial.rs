@@ -1,6 +1,6 @@
-//! Entrances for whoever feeds the parsers with input that nobody would write. Each panics where one breaks its word.
+//! Fuzzing entry points for the proxy's parsers. Each panics if a parser violates an invariant.
 //!
-//! In no program: only the fuzzer asks for it, by the feature `trial`.
+//! Compiled only with the `trial` feature, which only the fuzzer enables.
 
 use std::collections::BTreeSet;
 
@@ -17,14 +17,14 @@ use crate::scram::{Door, Guest, Verifier};
 use crate::touch::{Effect, Trace, gives_up};
 use crate::{positions, prepared, role};
 
-/// The first bytes of a connection, and what both sides say in a login.
+/// Fuzzes the startup packet, the PROXY protocol header, and both sides of SCRAM.
 pub fn opens(bytes: &[u8]) {
     if let Some(head) = bytes.first_chunk()
         && let Ok(length) = opening::length(*head)
         && let Some(packet) = bytes.get(..length)
         && let Ok(Opening::Start(start)) = opening::read(packet)
     {
-        // What a server is begun with is such a packet itself, and stays what it is.
+        // The normalized startup packet must parse, and normalizing it again must not change it.
         let startup = Startup::of(&start);
         let Ok(Opening::Start(again)) = opening::read(&startup.start.raw) else {
             panic!("a server does not take what it is begun with: {:?}", startup.start)
@@ -58,7 +58,8 @@ pub fn opens(bytes: &[u8]) {
     let _ = (refusal::field(bytes, b'C'), role::columns(bytes), positions::lsn(&text));
 }
 
-/// A text of SQL: what is said of it holds however it is written.
+/// Checks that the analysis of an SQL text does not depend on letter case or surrounding
+/// whitespace.
 pub fn reads(text: &[u8]) {
     let of = |text: &[u8]| (Effect::of(text), gives_up(b'Q', text), reads::of(text));
     let said = of(text);
@@ -138,8 +139,8 @@ fn server() -> impl FnMut(&[u8]) -> Vec<u8> {
     }
 }
 
-/// What a pooled client sends, in pieces of this many bytes: it receives what a server of its own would have sent,
-/// also if it gets another server after each batch.
+/// Checks that a pooled client, whose input arrives in chunks of the given size, receives what a
+/// dedicated server would send, even if it gets another server after each batch.
 pub fn talks(said: &[u8], piece: usize) {
     let (mut direct, mut expected, mut rest) = (server(), Vec::new(), said);
     while let Ok(Some((_, length))) = frames::head(rest) {

@@ -1,6 +1,8 @@
-//! A client that encrypts with its server, and not with the proxy: bytes pass that nobody here can read.
+//! TLS passthrough: the client encrypts with the server itself, and the proxy forwards bytes that
+//! it cannot read.
 //!
-//! So nothing can be said to such a client, and its session cannot move. It is cut when the epoch of its server is over.
+//! The proxy can send such a client no messages, and its session cannot migrate. The connection is
+//! closed when the server's epoch ends.
 
 use std::future::poll_fn;
 use std::io;
@@ -20,14 +22,14 @@ use crate::settings::Kind;
 use crate::stream::Stream;
 use crate::wire::Wire;
 
-/// A server that waits for the greeting of a client.
+/// A server connection that awaits the client's TLS handshake.
 pub(crate) struct Tunnel {
     server: Wire,
     at: At,
 }
 
-/// Finds the server of a client that wants to encrypt. `None` where that one does not. With `asks` it is asked first,
-/// as the client has done.
+/// Connects to a server for a TLS client. With `send_request`, sends an SSLRequest first, as the
+/// client did, and returns `None` if the server declines.
 pub(crate) async fn open(
     client: &mut Wire,
     port: &Port,
@@ -67,7 +69,7 @@ pub(crate) async fn open(
 }
 
 impl Tunnel {
-    /// Passes bytes on, until one side has gone or the server is not the right one any more.
+    /// Forwards bytes until either side disconnects or the server's epoch ends.
     pub(crate) async fn run(mut self, mut client: Wire, port: &Port, connected: &Connected) {
         let Ok(open) = connected.open((&port.place.name, port.name), ("", ""), 4, None) else {
             return;
@@ -95,7 +97,7 @@ impl Tunnel {
     }
 }
 
-/// Ready once one of the two has gone.
+/// Forwards one direction. Ready once either side has disconnected.
 fn pass(
     cx: &mut Context<'_>,
     from: &mut Stream,
@@ -111,7 +113,8 @@ fn pass(
     })
 }
 
-/// Such a client has the key of its server, and nobody here knows which one that is. The others ignore it.
+/// Sends a cancel request to every server. A passthrough client has its server's key, and the proxy
+/// cannot tell which server that is. The others ignore it.
 pub(crate) async fn cancel_anywhere(port: &Port, key: &Key) {
     let now = port.place.now();
     join_all(now.cluster.servers().map(|server| cancel(port, &server.address, key))).await;

@@ -117,8 +117,8 @@ impl UsageTracker {
         named.chain(self.other.iter().map(|usage| (OTHER, OTHER, usage)))
     }
 
-    /// Creates entries within the limit. An unused entry stays until its place is needed, so that its series does
-    /// not disappear whenever its last client disconnects.
+    /// Creates entries within the limit. An unused entry stays until its slot is needed, so that
+    /// its series does not disappear whenever its last client disconnects.
     fn admit(&mut self, in_use: BTreeSet<Login>) {
         let unused = self.entries.keys().filter(|login| !in_use.contains(*login));
         let mut unused: Vec<Login> = unused.cloned().collect();
@@ -187,7 +187,7 @@ mod tests {
         let mut pools =
             vec![pool("a", "x", 1), pool("a", "y", 2), pool("a", "b", 4), pool("a", "c", 8)];
         assert_eq!(sample(tracker, &pools), "x 1 1, y 1 2, (other) 2 12");
-        // An unused entry makes room, and nothing is counted twice.
+        // An unused entry is evicted, and nothing is counted twice.
         pools.remove(0);
         assert_eq!(sample(tracker, &pools), "b 1 0, y 1 2, (other) 1 12");
     }

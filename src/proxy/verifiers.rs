@@ -1,7 +1,8 @@
-//! The proxy's own superuser connection to the local member, which reads password verifiers and other catalog data.
+//! The proxy's own superuser connection to the local member, which reads password verifiers and
+//! other catalog data.
 //!
-//! One task owns the connection and runs one query at a time. While the member cannot be asked, clients authenticate
-//! with their server directly, and their sessions cannot move.
+//! One task owns the connection and runs one query at a time. While the member is unreachable,
+//! clients authenticate with their server directly, and their sessions cannot migrate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -58,12 +59,12 @@ const SETTINGS: [(&str, &str); 10] = [
 const DISABLE_NEWER_TIMEOUTS: &str = "SELECT set_config(name, '0', false) FROM pg_settings \
                                       WHERE name IN ('idle_session_timeout', 'transaction_timeout')";
 
-/// A server that tells verifiers to its superuser.
+/// Connection settings for the server from which SCRAM verifiers are read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Source {
-    /// Its Unix socket.
+    /// Path of the server's Unix socket.
     pub socket: PathBuf,
-    /// The user.
+    /// Name of the superuser.
     pub user: String,
     /// A password file with that user's password in its first line.
     pub passfile: PathBuf,
@@ -95,7 +96,7 @@ pub(crate) struct Password {
     can_login: bool,
 }
 
-/// The local member cannot be asked.
+/// The local member is unreachable.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Unavailable;
 
@@ -128,14 +129,15 @@ impl Verifiers {
         timeout(2 * QUERY_TIMEOUT, result).await.ok()?.ok()?
     }
 
-    /// The SCRAM verifier of a role that may log in; `None` if it has none or the member is unreachable. `anew`
-    /// bypasses the cache.
+    /// Returns the SCRAM verifier of a role that may log in; `None` if it has none or the member is
+    /// unreachable. `refresh` bypasses the cache.
     pub(crate) async fn of(&self, user: &str, anew: bool) -> Option<Verifier> {
         let password = self.password(user, anew).await.ok()??;
         password.can_login.then_some(password.verifier)
     }
 
-    /// The password of a role, whether or not the role may log in. `anew` bypasses the cache.
+    /// Returns the password of a role, whether or not the role may log in. `refresh` bypasses the
+    /// cache.
     pub(crate) async fn password(
         &self,
         user: &str,
@@ -165,7 +167,7 @@ impl Verifiers {
         lock(&self.shared.cache).remove(user);
     }
 
-    /// The verifiers of those of the roles that can log in with a password now.
+    /// Returns the verifiers of those roles that can currently log in with a password.
     pub(crate) async fn of_roles(&self, oids: &[u32]) -> Option<BTreeMap<RoleId, Verifier>> {
         let oids: Vec<String> = oids.iter().map(u32::to_string).collect();
         let condition = format!("rolcanlogin AND oid = ANY ('{{{}}}')", oids.join(","));
@@ -337,7 +339,7 @@ where
 
 async fn connect(source: &Source) -> Result<Wire<UnixStream>, QueryError> {
     let failed = |failure: Failure| QueryError::Login(failure.to_string());
-    // A disk that hangs must not hold up clients.
+    // A hung disk must not block clients.
     let path = source.passfile.clone();
     let password = tokio::task::spawn_blocking(move || password(&path)).await;
     let password = password.map_err(io::Error::other)?.map_err(QueryError::Login)?;

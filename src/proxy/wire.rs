@@ -1,4 +1,4 @@
-//! Whole messages of one connection, as long as a login lasts.
+//! Reads and writes whole protocol messages on one connection, mainly during login.
 
 use std::io;
 use std::time::Duration;
@@ -15,14 +15,14 @@ use crate::certificate::Certificate;
 use crate::opening::{self, Opening};
 use crate::stream::Stream;
 
-/// Longest message of a login, in bytes: tokens of GSSAPI have at most 65535.
+/// Maximum size of a login message, in bytes. GSSAPI tokens have at most 65535.
 const LOGIN_MAX: usize = 66_000;
-/// How much is read at a time.
+/// Minimum buffer space for each read, in bytes.
 const READ: usize = 2048;
-/// How long a client may take to read why its session ends.
+/// Maximum time for a client to read the error that ends its session.
 const FAREWELL: Duration = Duration::from_secs(2);
 
-/// A connection, and what was read of it and not used yet.
+/// A connection with a buffer of bytes that were read but not consumed.
 #[derive(Debug)]
 pub(crate) struct Wire<S = Stream> {
     pub(crate) stream: S,
@@ -34,7 +34,6 @@ fn broken() -> io::Error {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
-    /// Takes a connection over.
     pub(crate) fn of(stream: S) -> Self {
         Self { stream, rest: Vec::new() }
     }
@@ -49,12 +48,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         Ok(())
     }
 
-    /// The next message of a login: its tag, and all of it.
+    /// Reads the next login message. Returns its type and its full encoding.
     pub(crate) async fn message(&mut self) -> io::Result<(u8, Vec<u8>)> {
         self.message_within(LOGIN_MAX).await
     }
 
-    /// The next message, if it has no more bytes than this.
+    /// Reads the next message, which must not exceed `max` bytes.
     pub(crate) async fn message_within(&mut self, max: usize) -> io::Result<(u8, Vec<u8>)> {
         self.fill(HEAD).await?;
         match frames::head(&self.rest) {
@@ -66,7 +65,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         }
     }
 
-    /// The next packet of a client that has not begun yet.
+    /// Reads the next startup-phase packet of a client.
     pub(crate) async fn opening(&mut self) -> io::Result<Result<Opening, Refusal>> {
         self.fill(4).await?;
         // Some drivers send Terminate when they are closed before they have connected.
@@ -85,7 +84,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         Ok(opening::read(&packet))
     }
 
-    /// Sends all of it.
+    /// Writes and flushes all bytes.
     pub(crate) async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.stream.write_all(bytes).await?;
         self.stream.flush().await
@@ -93,41 +92,42 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
 }
 
 impl Wire {
-    /// Takes a connection over; a dead other side is noticed after `idle` and three probes.
+    /// Wraps a TCP connection. Keepalive detects a dead peer after `idle` and three probes.
     pub(crate) fn new(stream: TcpStream, idle: Duration) -> Self {
         let probes = TcpKeepalive::new().with_time(idle).with_interval(idle / 3).with_retries(3);
         let socket = SockRef::from(&stream);
-        // A connection without them is still one.
+        // The connection works without these options.
         let _ = stream.set_nodelay(true);
         let _ = socket.set_tcp_keepalive(&probes);
         let _ = socket.set_tcp_user_timeout(Some(idle * 2));
         Self::of(Stream::Plain(stream))
     }
 
-    /// Goes on encrypted with a client. One that did not ask before has to name the protocol that it speaks.
+    /// Upgrades a client connection to TLS. A client that sent no SSLRequest must negotiate the
+    /// protocol through ALPN.
     pub(crate) async fn encrypt(self, certificate: &Certificate, named: bool) -> io::Result<Self> {
         Ok(Self::of(self.stream.accept(certificate, named).await?))
     }
 
-    /// Ends it in order: an encrypted connection has an end of its own.
+    /// Shuts the connection down cleanly, which for TLS includes `close_notify`.
     pub(crate) async fn close(&mut self) {
         let _ = timeout(FAREWELL, self.stream.shutdown()).await;
     }
 
-    /// Returns once the other side has gone that is to wait.
+    /// Waits for a waiting peer to disconnect.
     pub(crate) async fn gone(&mut self) {
         self.stream.gone().await;
     }
 
-    /// Says why the session ends, and ends it.
+    /// Sends a fatal error and closes the connection.
     pub(crate) async fn refuse(mut self, refusal: &Refusal) {
         let bytes = refusal.encode();
         farewell(&mut self.stream, &bytes).await;
     }
 }
 
-/// Sends the last words, and waits a moment until the other side has read them: what is closed with
-/// something unread is reset, and the words are lost.
+/// Sends final bytes, and waits briefly for the peer to close. Closing with unread data would reset
+/// the connection and lose those bytes.
 pub(crate) async fn farewell(stream: &mut Stream, words: &[u8]) {
     let say = async {
         stream.write_all(words).await?;
@@ -136,6 +136,7 @@ pub(crate) async fn farewell(stream: &mut Stream, words: &[u8]) {
         while stream.read(&mut unread).await? > 0 {}
         io::Result::Ok(())
     };
-    // Whoever does not listen is left. Apart, since every session has room for its future.
+    // A peer that does not read is abandoned. Boxed so that this future does not enlarge every
+    // session.
     let _ = Box::pin(timeout(FAREWELL, say)).await;
 }

@@ -1,9 +1,9 @@
-//! How long the disk takes.
+//! Measures the disk latency of appends to the local Raft log.
 //!
-//! Owns the measure of appends to the own log: how long the last one took, and since when the
-//! oldest unfinished one waits. The watchdog of a leader reads it: heartbeats need no disk, so a
-//! leader with a stuck disk would otherwise lead for ever. Questions whether the disk takes a write are
-//! measured beside them: what waits for one holds nothing up.
+//! It records how long the last append took, and since when the oldest unfinished one has waited.
+//! The leader's watchdog reads this: heartbeats need no disk, so a leader with a stuck disk would
+//! otherwise lead forever. Disk probes are tracked separately, because a pending probe blocks
+//! nothing.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -17,7 +17,7 @@ struct State<I> {
     asked: Option<I>,
 }
 
-/// The measure, shared between the log store and those who watch it.
+/// Append latency measurements, shared between the log store and its observers.
 pub struct AppendMonitor<RT: AsyncRuntime>(Mutex<State<RT::Instant>>);
 
 impl<RT: AsyncRuntime> Default for AppendMonitor<RT> {
@@ -31,12 +31,12 @@ impl<RT: AsyncRuntime> AppendMonitor<RT> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Write `number` was submitted.
+    /// Records that write `number` was submitted.
     pub(super) fn begin(&self, number: u64) {
         self.lock().in_flight.push_back((number, RT::Instant::now()));
     }
 
-    /// Write `number` and those before it are done.
+    /// Records that write `number` and all earlier ones have completed.
     pub(super) fn end(&self, number: u64) {
         let now = RT::Instant::now();
         let mut state = self.lock();
@@ -48,7 +48,7 @@ impl<RT: AsyncRuntime> AppendMonitor<RT> {
         }
     }
 
-    /// The disk is asked whether it takes a write. `false` where the last question still waits.
+    /// Records the start of a disk probe. Returns `false` if the previous probe is still pending.
     pub(super) fn ask(&self) -> bool {
         let mut state = self.lock();
         let free = state.asked.is_none();
@@ -58,22 +58,22 @@ impl<RT: AsyncRuntime> AppendMonitor<RT> {
         free
     }
 
-    /// It has taken the write.
+    /// Records that the probe has completed.
     pub(super) fn answered(&self) {
         self.lock().asked = None;
     }
 
-    /// Since when the disk owes an answer.
+    /// Returns the start time of the pending probe.
     pub(super) fn unanswered_since(&self) -> Option<RT::Instant> {
         self.lock().asked
     }
 
-    /// How long the last finished append took until it was on disk.
+    /// Returns the time that the last completed append took to become durable.
     pub fn last_append_latency(&self) -> Duration {
         self.lock().last
     }
 
-    /// Since when the oldest unfinished append waits. `None` where none does.
+    /// Returns the start time of the oldest unfinished append, if any.
     pub fn append_in_flight_since(&self) -> Option<RT::Instant> {
         self.lock().in_flight.front().map(|(_, since)| *since)
     }

@@ -1,9 +1,9 @@
-//! The read barrier.
+//! Linearizable read barriers (Raft ReadIndex), batched across callers.
 //!
-//! Owns how callers share one. A barrier proves that this node led after the barrier began: it
-//! sends a heartbeat to all, and a majority answers it. Whoever asks while one is on its way must
-//! not be answered by it, since it began before the question: the caller joins the next one. So at
-//! any time one runs and one gathers, however many ask.
+//! A barrier proves that this node was leader after the barrier began: it sends a heartbeat to all
+//! members, and a majority acknowledges it. A caller that arrives while a barrier is in flight must
+//! not use it, because it began before the call, and so joins the next one. At most one barrier
+//! runs and one collects callers, however many there are.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -30,23 +30,23 @@ struct Queue<RT: AsyncRuntime> {
     running: bool,
 }
 
-/// The barriers of one node.
+/// Batches the read barriers of one node.
 pub(super) struct Barriers<RT: AsyncRuntime> {
-    /// Makes one barrier.
+    /// Runs one barrier.
     run: Run,
-    /// Bound of one run.
+    /// Timeout for one barrier.
     run_max: Duration,
     queue: Mutex<Queue<RT>>,
 }
 
 impl<RT: AsyncRuntime> Barriers<RT> {
-    /// Barriers by `run`, each of which takes at most `run_max`.
+    /// Creates a batcher that calls `run` for each barrier, with the given timeout.
     fn by(run: Run, run_max: Duration) -> Arc<Self> {
         let queue = Mutex::new(Queue { gathering: Vec::new(), running: false });
         Arc::new(Self { run, run_max, queue })
     }
 
-    /// Barriers of `core`.
+    /// Creates a batcher for the read barriers of `core`.
     pub(super) fn new(
         core: Core<RT>,
         applied: watch::Receiver<Arc<Applied>>,
@@ -94,14 +94,14 @@ impl<RT: AsyncRuntime> Barriers<RT> {
                 waiters.append(&mut self.lock().gathering);
             }
             for waiter in waiters {
-                // A caller whose deadline has passed is not there any more.
+                // The caller may have timed out.
                 let _ = waiter.send(outcome.clone());
             }
         }
     }
 }
 
-/// One barrier: the state at a read index that a majority confirms now.
+/// Runs one barrier: returns the state at a read index that a majority confirms now.
 async fn read_index<RT: AsyncRuntime>(
     core: Core<RT>,
     mut applied: watch::Receiver<Arc<Applied>>,
@@ -109,7 +109,7 @@ async fn read_index<RT: AsyncRuntime>(
     wait_max: Duration,
 ) -> Outcome {
     let begun = acknowledgements.mark();
-    // An acknowledgement must not be older than now: never a clock-based lease.
+    // Accept only fresh acknowledgments, never a clock-based lease.
     let how = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(wait_max);
     let point = match core.get_read_log_id(how).await {
         Ok((point, _)) => point,
@@ -138,8 +138,8 @@ async fn read_index<RT: AsyncRuntime>(
         .wait_for(|a| a.index >= index)
         .await
         .map_err(|_| BarrierError::Fatal(FatalReason::Stopped))?;
-    // The point lies at or behind the first entry of the own leadership, which is therefore
-    // committed. Where the leadership ended meanwhile that entry may be another's.
+    // The read index is at or after the first entry of this node's term, which is therefore
+    // committed. If the leadership has ended meanwhile, that entry may be another leader's.
     let own = own_leadership(&core.metrics().borrow_watched());
     if own != Some(point.committed_leader_id().term) {
         return Err(BarrierError::NotLeader { leader: None });
@@ -153,8 +153,8 @@ mod tests {
 
     use super::*;
 
-    /// A caller that comes while a barrier is on its way is answered by the next one, together
-    /// with all others that came meanwhile.
+    /// A caller that arrives during a barrier is served by the next one, together with all others
+    /// that arrived meanwhile.
     #[test]
     fn a_late_caller_joins_the_next_barrier() {
         BootRuntime::new(2).block_on(async {
@@ -179,7 +179,7 @@ mod tests {
             let first = call(1);
             started.wait_for(|n| *n == 1).await.unwrap();
             let late: Vec<_> = (2..=4).map(call).collect();
-            // They are gathered, and no second barrier has begun.
+            // They are queued, and no second barrier has started.
             while barriers.lock().gathering.len() < 3 {
                 BootRuntime::sleep(Duration::from_millis(1)).await;
             }

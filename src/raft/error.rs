@@ -1,6 +1,4 @@
-//! What can go wrong for those who use the Raft layer.
-//!
-//! Owns the errors of the handle. Each says whether to try again, and where.
+//! Error types of the Raft layer. Each says whether to retry, and where.
 
 use std::fmt;
 
@@ -11,12 +9,10 @@ use crate::identity::IdentityError;
 use crate::kv;
 use crate::types::Peer;
 
-/// A leader, as a hint for where to go.
+/// The current leader, as a redirect hint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Leader {
-    /// Its node id.
     pub id: u64,
-    /// Its name and address.
     pub peer: Peer,
 }
 
@@ -31,42 +27,36 @@ impl fmt::Display for Hint<'_> {
     }
 }
 
-/// Why the Raft core of this node has ended. It takes no part any more; everything of it has to be
-/// dropped before its store is opened anew.
+/// Reason why this node's Raft core has stopped. All of its parts must be dropped before the store
+/// is reopened.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FatalReason {
-    /// It was shut down in order.
+    /// Clean shutdown.
     #[error("the Raft core was stopped")]
     Stopped,
-    /// It panicked.
     #[error("the Raft core panicked")]
     Panicked,
-    /// The store failed.
     #[error("the Raft store failed: {0}")]
     Store(String),
-    /// It does not answer any more.
     #[error("the Raft core does not answer any more")]
     Hangs,
-    /// A higher generation of the control plane exists.
     #[error(
         "this controller is of generation {own} of the control plane, and generation {by} exists: \
          it never votes or leads again"
     )]
     Superseded {
-        /// The own one.
+        /// This controller's generation.
         own: Generation,
-        /// The one that exists.
+        /// The newer generation.
         by: Generation,
     },
 }
 
-/// Why a node does not start.
+/// Error from starting a Raft node.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The settings contradict each other.
     #[error("the Raft settings are invalid: {0}")]
     Options(String),
-    /// This node is not in the list of controllers.
     #[error("node {0} is not in the list of controllers")]
     NotAMember(u64),
     /// The store belongs to a node that was removed.
@@ -75,99 +65,76 @@ pub enum StartError {
          Raft store away, and add the host anew with `hactl node add`, which gives it another id"
     )]
     Removed(u64),
-    /// The store cannot be used.
     #[error(transparent)]
     Store(#[from] kv::Error),
     /// The store belongs to another node.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The group refuses this node.
+    /// The Raft group refuses this node.
     #[error(transparent)]
     Formation(#[from] FormationError),
-    /// The Raft core ended while it started.
+    /// The Raft core stopped during startup.
     #[error(transparent)]
     Fatal(FatalReason),
 }
 
-/// Why a command was not answered.
+/// Error from proposing a command.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// Another node leads, or none. The command was not and will not be applied.
+    /// This node is not the leader. The command was not and will not be applied.
     #[error("this controller does not lead the control plane: {}", Hint(.leader))]
-    NotLeader {
-        /// Where to go.
-        leader: Option<Leader>,
-    },
-    /// No answer in time, or the leadership changed meanwhile: the command may have been applied,
-    /// may be applied later, or never.
+    NotLeader { leader: Option<Leader> },
+    /// Timeout or leader change: the command may have been applied, may be applied later, or may
+    /// never be.
     #[error("it is unknown whether the command takes effect")]
     Unknown,
-    /// The command is longer than the bound. It was not applied.
+    /// The command exceeds the size limit. It was not applied.
     #[error("the command has {bytes} bytes, more than the {bytes_max} that are allowed")]
-    TooLong {
-        /// Its length.
-        bytes: usize,
-        /// The bound.
-        bytes_max: usize,
-    },
-    /// The Raft core has ended; it is unknown whether the command takes effect.
+    TooLong { bytes: usize, bytes_max: usize },
+    /// The Raft core has stopped. It is unknown whether the command takes effect.
     #[error(transparent)]
     Fatal(FatalReason),
 }
 
 impl ProposeError {
-    /// The command may still take effect.
+    /// Checks whether the command may still take effect.
     pub fn is_unknown(&self) -> bool {
         matches!(self, Self::Unknown | Self::Fatal(_))
     }
 }
 
-/// Why a read barrier was not passed. Nothing was changed: it can always be tried again.
+/// Error from a read barrier. Nothing was changed, so a retry is always safe.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BarrierError {
-    /// Another node leads, or none.
     #[error("this controller does not lead the control plane: {}", Hint(.leader))]
-    NotLeader {
-        /// Where to go.
-        leader: Option<Leader>,
-    },
-    /// A majority did not confirm in time that this node still leads.
+    NotLeader { leader: Option<Leader> },
     #[error("a majority of controllers did not confirm the leadership in time")]
     NoQuorum,
-    /// The deadline passed.
     #[error("the read barrier was not passed within its deadline")]
     Timeout,
-    /// The own log has not been written for longer than an election timeout.
+    /// An append to the local Raft log has been pending for longer than an election timeout.
     #[error("this controller's disk is too slow to lead")]
     DiskStalled,
-    /// The Raft core has ended.
     #[error(transparent)]
     Fatal(FatalReason),
 }
 
-/// Why the leadership was not handed over.
+/// Error from a leadership transfer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TransferError {
-    /// This node does not lead.
     #[error("this controller does not lead the control plane: {}", Hint(.leader))]
-    NotLeader {
-        /// Where to go.
-        leader: Option<Leader>,
-    },
-    /// The target is no voter, or is this node.
+    NotLeader { leader: Option<Leader> },
+    /// The target is not a voter, or is this node.
     #[error("node {0} cannot take the leadership over")]
     BadTarget(u64),
-    /// The target does not answer or is not up to date, and that did not change in time. Nothing was
-    /// changed.
+    /// The target stayed unreachable or behind until the timeout. Nothing was changed.
     #[error("node {0} does not answer, or is not up to date")]
     Behind(u64),
-    /// The target did not become leader in time. An election goes on.
+    /// The target did not become leader in time. An election is in progress.
     #[error("the leadership did not move in time")]
     Timeout,
-    /// Another node became leader.
     #[error("another controller became leader: {}", .0.peer)]
     Another(Leader),
-    /// The Raft core has ended.
     #[error(transparent)]
     Fatal(FatalReason),
 }

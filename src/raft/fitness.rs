@@ -1,29 +1,29 @@
-//! Whether this node could do what a leader has to.
+//! Tracks whether this node is able to act as Raft leader.
 //!
-//! Owns [`Fitness`], which the watchdog and the watch over heartbeats write. A leader that is cut
-//! off, or whose disk stands still, is not told that another leads: so it has to see by itself that
-//! what it is asked would lead nowhere, and whoever asks it has to turn to another.
+//! The watchdog and the heartbeat monitor update [`Fitness`]. A leader that is partitioned, or
+//! whose disk has stalled, does not learn that it has been replaced. It must detect this itself, so
+//! that its callers turn to another node.
 
 use quorate_host::watch;
 
-/// What keeps a node from leading, whatever its role.
+/// Conditions that prevent a node from leading, whatever its current role.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Fitness {
     /// An append has been waiting for the disk for longer than an election timeout.
     pub disk_stalled: bool,
-    /// No majority has answered for long: nothing is sent that a follower could take for a
-    /// heartbeat, so that another can be elected.
+    /// No majority has responded for a long time. The node sends nothing that a follower could take
+    /// for a heartbeat, so that another leader can be elected.
     pub quiet: bool,
 }
 
 impl Fitness {
-    /// Whether nothing is known that keeps it from leading.
+    /// Checks that no known condition prevents the node from leading.
     pub fn is_fit(self) -> bool {
         !self.disk_stalled && !self.quiet
     }
 }
 
-/// The fitness of one node; clones are the same one.
+/// Shared, observable fitness of one node.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Shared(watch::Sender<Fitness>);
 
@@ -36,7 +36,7 @@ impl Shared {
         self.0.subscribe()
     }
 
-    /// Changes it; returns what it was before.
+    /// Updates the fitness and returns the previous value.
     pub(super) fn change(&self, change: impl FnOnce(&mut Fitness)) -> Fitness {
         let mut before = Fitness::default();
         self.0.send_if_modified(|now| {

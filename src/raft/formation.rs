@@ -1,14 +1,16 @@
-//! How a controller with an empty store finds its place.
+//! Bootstrap of a controller with an empty store: create the Raft group, join it, wait, or refuse
+//! to start.
 //!
-//! Owns the decision between founding the group, joining it, waiting and refusing. The rules:
-//! - a peer that knows this node under another store: this disk was wiped, refuse;
-//! - a member does not answer: wait. Nothing can be concluded without it: the group may exist by the
-//!   votes of those that do not answer, and a member that was cut off from it all the time knows of
-//!   nothing. A wiped node and such a one would found a second group;
-//! - no member has an entry of a leader: found the group (all of them do, with the same members,
-//!   which gives the same first entry; one may have done so already);
-//! - a member has entries of a leader: the group exists, and this node is new. Whoever once counted
-//!   its vote or acknowledgement remembers its store, and nobody knows another one: it joins.
+//! The rules:
+//! - A peer knows this node under another store ID: the disk was wiped, so refuse.
+//! - A member does not respond: wait. The group may exist through the votes of the unreachable
+//!   members, and a member that was always partitioned from it knows nothing of it. Such a member
+//!   and a wiped node would create a second group.
+//! - No member has an entry from a leader: create the group. All members do so with the same member
+//!   list, which gives the same first entry; one may have done so already.
+//! - A member has entries from a leader: the group exists and this node is new, so join. Any peer
+//!   that ever counted its vote or acknowledgment would remember its store ID, and none knows
+//!   another one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,10 +26,10 @@ use crate::types::Peer;
 use crate::wire::{Hello, HelloReply, StoreId, Transport};
 
 const RETRY_AFTER: Duration = Duration::from_millis(200);
-/// How often the reason for waiting is logged.
+/// Number of rounds between log messages about the wait.
 const REPORT_EVERY_ROUNDS: u32 = 50;
 
-/// Why this node must not take part.
+/// Reason why this node must not join the Raft group.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FormationError {
     /// The node was a voter with another store.
@@ -38,22 +40,19 @@ pub enum FormationError {
          plane and add this host under a node id that was never used"
     )]
     Wiped {
-        /// This node.
         node_id: u64,
-        /// Who remembers it.
+        /// The peer that remembers this node.
         peer: Peer,
-        /// What it remembers.
+        /// The store ID that the peer remembers.
         known: StoreId,
     },
-    /// The node was removed from the control plane.
     #[error(
         "node {node_id} was removed from the control plane, as {peer} says. It never comes back \
          under this id: add the host anew with `hactl node add`, which gives it another one"
     )]
     Removed {
-        /// This node.
         node_id: u64,
-        /// Who says so.
+        /// The peer that reported the removal.
         peer: Peer,
     },
     /// The initial members are not the same everywhere.
@@ -62,29 +61,29 @@ pub enum FormationError {
          names and addresses) must be the same on all of them before they form a group"
     )]
     MembersDiffer {
-        /// Who differs.
+        /// The peer with a different list.
         peer: Peer,
     },
 }
 
-/// What to do.
+/// Decision of a controller with an empty store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// Found the group.
+    /// Create the group.
     Found,
-    /// Wait for the leader.
+    /// Join the existing group and wait for its leader.
     Join,
-    /// These are missing.
+    /// Wait for these members to respond.
     Wait(Vec<u64>),
 }
 
-/// The newest generation among groups that exist; the first where none does.
+/// Returns the newest generation among existing groups, or the first if there is none.
 pub(super) fn generation(answers: &BTreeMap<u64, HelloReply>) -> Generation {
     let groups = answers.values().filter(|a| a.established).map(|a| a.generation);
     groups.max().unwrap_or(Generation::FIRST)
 }
 
-/// Decides from what the other members answered; `None` is no answer.
+/// Decides from the other members' replies. A member without an entry has not responded.
 pub(super) fn judge(
     node_id: u64,
     store: &StoreId,
@@ -101,7 +100,7 @@ pub(super) fn judge(
             missing.push(*id);
             continue;
         };
-        // What is left of an older generation does not speak for the group.
+        // Remnants of an older generation do not represent the group.
         if answer.established && answer.generation < newest {
             continue;
         }
@@ -126,8 +125,8 @@ pub(super) fn judge(
     })
 }
 
-/// Corrects who has to be asked by what those say that take part in a group: whoever is in it now
-/// may have counted this node's vote, and who was removed need not answer. `true` where it changed.
+/// Updates the members to ask from the replies of established peers: a current member may have
+/// counted this node's vote, and a removed one need not respond. Returns whether the set changed.
 pub(super) fn follow_group(
     members: &mut BTreeMap<u64, Peer>,
     answers: &BTreeMap<u64, HelloReply>,
@@ -142,7 +141,7 @@ pub(super) fn follow_group(
     !members.keys().eq(&before)
 }
 
-/// Asks the others until there is a verdict other than to wait.
+/// Polls the other members until the decision is no longer to wait.
 pub(super) async fn settle<RT: AsyncRuntime, T: Transport>(
     caller: &Caller<T>,
     store: &StoreId,
@@ -214,7 +213,7 @@ mod tests {
     #[test]
     fn the_table_of_formation() {
         assert_eq!(run(&[]), Ok(Verdict::Wait(vec![2, 3])));
-        // The third may know of a group in which this node had another store.
+        // The third member may know of a group in which this node had another store.
         assert_eq!(run(&[(2, false, None)]), Ok(Verdict::Wait(vec![3])));
         assert_eq!(run(&[(2, false, Some(1)), (3, false, None)]), Ok(Verdict::Found));
         assert_eq!(run(&[(2, true, None)]), Ok(Verdict::Wait(vec![3])));
@@ -228,12 +227,12 @@ mod tests {
     #[test]
     fn who_is_asked_follows_the_group() {
         let peer = |n: &str| Peer { name: n.to_owned(), address: format!("{n}:1") };
-        // The list of a file from before the group grew, and lost one of its founders.
+        // A configured list from before the group grew and lost one of its initial members.
         let mut members = BTreeMap::from([(1, peer("a")), (2, peer("b"))]);
         let mut answer = HelloReply { members: 9, ..HelloReply::default() };
         answer.group = [(1, peer("a")), (4, peer("d"))].into();
         answer.gone = [2].into();
-        // One that only waits itself knows nothing.
+        // A peer that has not joined a group is ignored.
         let mut before = members.clone();
         assert!(!follow_group(&mut before, &[(1, answer.clone())].into()));
         answer.established = true;

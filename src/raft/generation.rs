@@ -1,8 +1,9 @@
-//! Of which generation of the control plane this controller is, and whether a higher one exists.
+//! Tracks this controller's control plane generation, and stops it permanently once a higher one
+//! exists.
 //!
-//! Owns [`Standing`]: what a node compares with every message, and how its service ends for good
-//! once it has heard of a higher generation. From that moment nothing is answered, proposed or
-//! confirmed any more; that it ended is on disk before the node is told to end.
+//! [`Standing`] is checked against every message. After a higher generation has been seen, the node
+//! answers, proposes and acknowledges nothing. That fact is written to disk before the Raft core is
+//! shut down.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,7 +24,7 @@ struct Inner {
     heard: watch::Sender<Generation>,
 }
 
-/// The generation of one controller. Clones share it.
+/// A controller's own generation and the highest one it has seen. Clones share it.
 #[derive(Debug, Clone)]
 pub(super) struct Standing(Arc<Inner>);
 
@@ -33,24 +34,25 @@ impl Standing {
         Self(Arc::new(Inner { own: AtomicU64::new(own.0), heard }))
     }
 
-    /// The own generation; [`Generation::NONE`] before the group is found.
+    /// Returns this controller's generation; [`Generation::NONE`] before it has created or joined a
+    /// group.
     pub(super) fn own(&self) -> Generation {
         Generation(self.0.own.load(Ordering::Acquire))
     }
 
-    /// The group is found. It is on disk already.
+    /// Sets the generation after the group was created or joined. It is already on disk.
     pub(super) fn settle(&self, generation: Generation) {
         self.0.own.store(generation.0, Ordering::Release);
     }
 
-    /// The higher generation that was heard of, if one was.
+    /// Returns the higher generation that was seen, if any.
     pub(super) fn superseded(&self) -> Option<Generation> {
         let heard = self.0.heard.get();
         let own = self.own();
         (own != Generation::NONE && heard > own).then_some(heard)
     }
 
-    /// Somebody is of this generation. A higher one than the own ends this controller.
+    /// Records another node's generation. A higher one stops this controller.
     pub(super) fn hear(&self, generation: Generation) {
         if self.own() == Generation::NONE || generation <= self.own() {
             return;
@@ -68,7 +70,7 @@ impl Standing {
         }
     }
 
-    /// Whether a message of this generation is for this group.
+    /// Checks that a message of this generation belongs to this group.
     pub(super) fn check(&self, theirs: Generation) -> Result<(), Refusal> {
         let own = self.own();
         if own == Generation::NONE || (theirs == own && self.superseded().is_none()) {
@@ -79,7 +81,8 @@ impl Standing {
     }
 }
 
-/// Waits for a higher generation, and ends this controller durably. Ends with the core.
+/// Waits for a higher generation, records it durably, and shuts the core down. Also returns when
+/// the core stops.
 pub(super) async fn end_when_superseded<RT: AsyncRuntime>(
     standing: Standing,
     identity: Arc<Keeper>,
@@ -87,7 +90,7 @@ pub(super) async fn end_when_superseded<RT: AsyncRuntime>(
 ) {
     let mut metrics = core.metrics();
     let mut heard = standing.0.heard.subscribe();
-    // Only what ends this node is ever put there.
+    // Only a higher generation is ever stored in this channel.
     let core_ends = Box::pin(async move { while metrics.changed().await.is_ok() {} });
     let superseded = Box::pin(async move {
         drop(heard.wait_for(|heard| *heard != Generation::NONE).await);
@@ -97,7 +100,7 @@ pub(super) async fn end_when_superseded<RT: AsyncRuntime>(
     }
     let by = standing.superseded().unwrap_or_default();
     if let Err(error) = identity.end::<RT>(Ended::Superseded { by }).await {
-        // It takes no part all the same, and hears of it again after a restart.
+        // The node stops anyway, and learns of the generation again after a restart.
         tracing::error!(%error, "that a higher generation exists could not be written down");
     }
     drop(identity);

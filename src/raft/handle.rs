@@ -1,6 +1,5 @@
-//! The handle: all that the rest of the daemon sees of Raft.
-//!
-//! Owns proposing, read barriers, the view of state and role, and the end of it.
+//! The daemon's interface to Raft: proposals, read barriers, state and role subscriptions, metrics
+//! and shutdown.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -48,18 +47,18 @@ pub(super) struct Shared<RT: AsyncRuntime> {
     pub(super) stalls: Mutex<Stalls<RT::Instant>>,
     pub(super) log: LogStore<RT>,
     pub(super) monitor: Arc<AppendMonitor<RT>>,
-    /// How long the last proposal took until it was agreed on, in microseconds; 0 for none yet.
+    /// Commit latency of the last proposal, in microseconds; 0 before the first.
     pub(super) commit_us: AtomicU64,
     pub(super) fitness: fitness::Shared,
     pub(super) standing: Standing,
     pub(super) greet: Greeter,
     pub(super) level: Level,
     pub(super) removed: watch::Receiver<bool>,
-    /// Who has not answered for longer is not there.
+    /// A member that has not responded for this long counts as unreachable.
     pub(super) contact_max: Duration,
-    /// A leader that was not heard for longer is not named any more.
+    /// A leader that has not been in contact for this long is no longer given as a hint.
     pub(super) leader_max: Duration,
-    /// Who has not answered for longer is handed nothing.
+    /// A member that has not responded for this long is not a target for a leadership transfer.
     pub(super) heard_max: Duration,
 }
 
@@ -73,14 +72,13 @@ impl<RT: AsyncRuntime> Clone for Handle<RT> {
     }
 }
 
-/// Numbers of one node, for status and metrics.
+/// Raft metrics of one node, for status and monitoring.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Metrics {
-    /// What this node is: leader, follower, candidate, learner.
+    /// Raft state: leader, follower, candidate or learner.
     pub state: String,
-    /// The Raft term.
     pub term: u64,
-    /// Index of the last entry of the own log.
+    /// Index of the last entry in the local Raft log.
     pub last_log: Option<u64>,
     /// Index of the last entry that this node knows to be committed.
     pub committed: Option<u64>,
@@ -88,44 +86,42 @@ pub struct Metrics {
     pub last_applied: Option<u64>,
     /// Index up to which the log is covered by a snapshot.
     pub snapshot: Option<u64>,
-    /// Index up to which the log is gone.
+    /// Index up to which the Raft log has been purged.
     pub purged: Option<u64>,
-    /// The voters.
     pub voters: BTreeMap<u64, Peer>,
     /// Members without a vote.
     pub learners: BTreeMap<u64, Peer>,
-    /// On a leader: how long ago each other member has answered; left out where it never did.
+    /// On a leader: time since each other member last responded. Omits members that never did.
     pub contacts: BTreeMap<u64, Duration>,
     /// On a leader: how many entries each other member is behind; `None` is not known yet.
     pub lag_entries: BTreeMap<u64, Option<u64>>,
-    /// On a leader: for how long each member that answers and lacks entries has accepted none.
+    /// On a leader: for each reachable, lagging member, the time since it last accepted an entry.
     pub stalled: BTreeMap<u64, Duration>,
-    /// How long the last append to the own log took until it was on disk.
+    /// Time that the last local append took to become durable.
     pub append_latency: Duration,
-    /// How long the last proposal of this node took until it was agreed on; zero before the first.
+    /// Commit latency of this node's last proposal; zero before the first.
     pub commit_latency: Duration,
     /// An append has been waiting for the disk for longer than an election timeout.
     pub disk_stalled: bool,
 }
 
 impl<RT: AsyncRuntime> Handle<RT> {
-    /// This node.
     pub fn node_id(&self) -> u64 {
         self.0.node_id
     }
 
-    /// Of which generation of the control plane this node is.
+    /// Returns this node's control plane generation.
     pub fn generation(&self) -> Generation {
         self.0.standing.own()
     }
 
-    /// Takes note of somebody's generation. A higher one than the own ends this node for good, at
-    /// once: from here on it proposes and confirms nothing.
+    /// Records another node's generation. A higher one stops this node immediately and permanently:
+    /// it proposes and acknowledges nothing more.
     pub fn hear(&self, generation: Generation) {
         self.0.standing.hear(generation);
     }
 
-    /// Why this node ends, once it has heard of a higher generation.
+    /// Returns the fatal reason if a higher generation has been seen.
     pub fn superseded(&self) -> Option<FatalReason> {
         let by = self.0.standing.superseded()?;
         Some(FatalReason::Superseded { own: self.generation(), by })
@@ -141,7 +137,7 @@ impl<RT: AsyncRuntime> Handle<RT> {
         self.propose_any(Proposal::Cluster(command), deadline).await
     }
 
-    /// The same with a command about the nodes of the control plane.
+    /// Proposes a command that changes the nodes of the control plane.
     pub async fn propose_nodes(
         &self,
         command: NodesCommand,
@@ -150,12 +146,12 @@ impl<RT: AsyncRuntime> Handle<RT> {
         self.propose_any(Proposal::Nodes(command), deadline).await
     }
 
-    /// Raises the level of features, for good: only where every controller and every agent knows it.
+    /// Raises the feature level permanently. Every controller and agent must support the new level.
     pub async fn raise_level(&self, to: Level, deadline: Duration) -> Result<Reply, ProposeError> {
         self.propose_any(Proposal::Level(Raise { raise_level: to }), deadline).await
     }
 
-    /// Proposes what somebody asked for.
+    /// Proposes a command together with the caller that requested it.
     pub async fn propose_asked(
         &self,
         caller: Caller,
@@ -166,7 +162,7 @@ impl<RT: AsyncRuntime> Handle<RT> {
         self.propose_any(Proposal::Asked(Asked { caller, asked }), deadline).await
     }
 
-    /// Proposes a command.
+    /// Submits a proposal of any kind and waits until it is applied.
     pub async fn propose_any(
         &self,
         proposal: Proposal,
@@ -201,13 +197,13 @@ impl<RT: AsyncRuntime> Handle<RT> {
         }
     }
 
-    /// The state that contains everything that was acknowledged anywhere before this call.
+    /// Returns a state that includes everything acknowledged anywhere before this call.
     ///
-    /// A majority confirms this node's leadership by a heartbeat that is sent after this call, an
-    /// entry of this leadership is committed, and the state is applied up to the read index. No
-    /// clock takes part. A disk does where entries are on their way: a follower answers a heartbeat
-    /// only once all that it has accepted is flushed. So what can wait is not proposed while the
-    /// disk stands still: see [`disk_answers`](Self::disk_answers).
+    /// A majority confirms this node's leadership through a heartbeat sent after this call, an
+    /// entry of this term is committed, and the state is applied up to the read index. No clock is
+    /// involved. The disk is involved while entries are in flight: a follower answers a heartbeat
+    /// only after flushing all that it has accepted. Proposals that can wait should therefore not
+    /// be made while the disk is stalled: see [`disk_answers`](Self::disk_answers).
     pub async fn read_barrier(&self, deadline: Duration) -> Result<Arc<Applied>, BarrierError> {
         if without(Mutant::BarrierSkipped) {
             return Ok(self.0.applied.get());
@@ -234,40 +230,39 @@ impl<RT: AsyncRuntime> Handle<RT> {
         }
     }
 
-    /// Whether the own disk takes a write within this time.
+    /// Checks whether the local disk completes a write within the given time.
     pub async fn disk_answers(&self, within: Duration) -> bool {
         self.0.log.disk_answers(within).await
     }
 
-    /// Follows the state.
+    /// Subscribes to the applied state.
     pub fn applied(&self) -> watch::Receiver<Arc<Applied>> {
         self.0.applied.clone()
     }
 
-    /// Follows who leads.
+    /// Subscribes to this node's role and the current leader.
     pub fn role(&self) -> watch::Receiver<Role> {
         self.0.role.clone()
     }
 
-    /// The leader, where that is another node that this one still hears: whoever is sent to one that is
-    /// dead loses the time that an election takes.
+    /// Returns the leader, if it is another node that is still in contact. A redirect to a dead
+    /// leader would cost the caller the duration of an election.
     pub fn known_leader(&self) -> Option<Leader> {
         let leader = self.0.role.get().leader?;
         self.leader(Some(leader.id), Some(leader.peer))
     }
 
-    /// Whether this node could lead: see [`fitness`](Self::fitness).
+    /// Checks whether this node is able to lead: see [`fitness`](Self::fitness).
     pub fn is_fit(&self) -> bool {
         self.0.fitness.get().is_fit()
     }
 
-    /// Follows whether this node could lead. A leader that is not fit may be deposed for long
-    /// without knowing it: nobody is to rely on what it answers.
+    /// Subscribes to whether this node is able to lead. An unfit leader may have been deposed long
+    /// ago without knowing it, so its answers must not be trusted.
     pub fn fitness(&self) -> watch::Receiver<Fitness> {
         self.0.fitness.follow()
     }
 
-    /// The numbers of now.
     pub fn metrics(&self) -> Metrics {
         let now = RT::Instant::now();
         let metrics = self.0.core.metrics();
@@ -321,24 +316,24 @@ impl<RT: AsyncRuntime> Handle<RT> {
         }
     }
 
-    /// Stops the Raft core. It may hang on a stuck disk, so it is left behind after 5 s; then the
-    /// process has to end.
+    /// Stops the Raft core. It may hang on a stuck disk, so it is abandoned after 5 s; the process
+    /// must then exit.
     pub async fn shutdown(&self) {
         if RT::timeout(SHUTDOWN_MAX, self.0.core.shutdown()).await.is_err() {
             tracing::warn!("the Raft core does not stop; it is left behind");
         }
     }
 
-    /// Waits until the Raft core has ended, and tells why. The caller drops everything of it, and
-    /// opens the store anew or ends the process.
+    /// Waits for the Raft core to stop and returns the reason. The caller must drop all of its
+    /// parts, and then reopen the store or exit.
     pub async fn fatal(&self) -> FatalReason {
         let mut role = self.0.role.clone();
         let ended = role.wait_for(|r| r.ended.is_some()).await;
         ended.ok().and_then(|r| r.ended).unwrap_or(FatalReason::Panicked)
     }
 
-    /// Waits until this node is told that it was removed from the control plane. It may end for
-    /// other reasons without that: then this waits for ever.
+    /// Waits until this node learns that it was removed from the control plane. Never returns if
+    /// the node stops for another reason.
     pub async fn removed(&self) {
         let mut removed = self.0.removed.clone();
         if removed.wait_for(|told| *told).await.is_err() {
@@ -346,31 +341,33 @@ impl<RT: AsyncRuntime> Handle<RT> {
         }
     }
 
-    /// The versions of the other members that answer within a second.
+    /// Returns the software versions of the other members that respond within a second.
     pub async fn versions(&self) -> BTreeMap<u64, String> {
         let answers = (self.0.greet)(None).await;
         answers.into_iter().map(|(id, reply)| (id, reply.version)).collect()
     }
 
-    /// The highest level of features that this version knows.
+    /// Returns the highest feature level that this version supports.
     pub fn level(&self) -> Level {
         self.0.level
     }
 
-    /// The same of the other members that answer within a second, and of `further`, which may be none.
+    /// Returns the feature levels of the other members, and of the optional extra peer, that
+    /// respond within a second.
     pub async fn levels(&self, further: Option<(u64, Peer)>) -> BTreeMap<u64, Level> {
         let answers = (self.0.greet)(further).await;
         answers.into_iter().map(|(id, reply)| (id, reply.level)).collect()
     }
 
-    /// Asks openraft for a snapshot now, beside its own policy.
+    /// Triggers a snapshot now, in addition to openraft's own policy.
     pub async fn snapshot(&self) -> Result<(), FatalReason> {
         self.0.core.trigger().snapshot().await.map_err(|e| fatal_reason(&e))
     }
 
     pub(super) fn leader(&self, id: Option<u64>, node: Option<Peer>) -> Option<Leader> {
         let heard = || self.0.service.heard_within(self.0.leader_max);
-        // Whoever leads and hands it over names the next one, and hears nobody.
+        // A leader that is transferring leadership names its successor without having received a
+        // heartbeat from it.
         let id = id.filter(|id| *id != self.0.node_id)?;
         if !self.0.role.get().is_leader && !heard() {
             return None;

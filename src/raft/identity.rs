@@ -1,13 +1,12 @@
-//! Who is who: the identity of stores.
+//! Store identities: this node's own, and those remembered for its peers.
 //!
-//! Owns this node's store identity and the memory of the peers'. A controller whose disk was wiped
-//! has forgotten its vote and its acknowledgements; as a voter under its old node id it could help
-//! to elect a leader without entries that it once acknowledged. So every store has a random
-//! identity, every message carries it, and a peer durably remembers the first one that it saw for
-//! a node id and refuses another.
+//! A controller whose disk was wiped has forgotten its vote and its acknowledgments. As a voter
+//! under its old node ID it could help elect a leader that lacks entries it once acknowledged. So
+//! every store has a random ID that every message carries. A peer durably remembers the first ID it
+//! saw for a node and refuses any other.
 //!
-//! Also owns the level of features that a store is of: it is in the identity, on disk before any
-//! state of that level is shown or kept, so that an older version refuses the store by name.
+//! The identity also holds the store's feature level. It is on disk before any state of that level
+//! is published or stored, so that an older version refuses the store with a clear error.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -26,51 +25,49 @@ use crate::wire::{Refusal, StoreId};
 
 const OWN: &[u8] = b"identity";
 const PEER_PREFIX: &[u8] = b"peer/";
-/// Version of everything in the store.
+/// Format version of the store.
 const FORMAT: u32 = 1;
-/// Version of a store whose level is not the first. Versions from before there were levels refuse it.
+/// Format version of a store above the first feature level. Versions that predate feature levels
+/// refuse it.
 const FORMAT_OF_LEVELS: u32 = 2;
 
-/// What the store says about itself.
+/// The identity record of this node's store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Own {
     pub(super) format: u32,
     pub(super) node_id: u64,
     pub(super) control_plane: String,
     pub(super) store: StoreId,
-    /// Of which generation its group is; none before it has joined one.
+    /// Generation of the store's group; none before it has joined one.
     #[serde(default)]
     pub(super) generation: Generation,
-    /// The features that its state may use.
+    /// Feature level that the store's state may use.
     #[serde(default, skip_serializing_if = "Level::is_first")]
     pub(super) level: Level,
-    /// Set once it never takes part again.
+    /// Set once the store is permanently out of service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) ended: Option<Ended>,
 }
 
-/// Why a store never takes part in its group again.
+/// Reason why a store is permanently out of service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Ended {
-    /// The operator retired it, for nobody by name: it proves nothing to anybody.
+    /// Retired by the operator without naming a controller, so it counts as proof for no recovery.
     Retired,
-    /// The operator retired it for the recovery on another controller. It never counts for any
-    /// other, so that at most one recovery of a generation is ever proven.
+    /// Retired by the operator for a recovery on another controller. It never counts for any other,
+    /// so that at most one recovery of a generation is ever proven.
     RetiredFor(Beneficiary),
     /// A higher generation of the control plane exists.
-    Superseded {
-        /// Which.
-        by: Generation,
-    },
+    Superseded { by: Generation },
 }
 
 /// The controller for whose recovery a store is retired.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Beneficiary {
-    /// Its number.
+    /// Node ID.
     pub id: u64,
-    /// Its node's name.
+    /// Node name.
     pub name: String,
 }
 
@@ -101,8 +98,8 @@ impl Own {
     }
 }
 
-/// The identity of an open store. Every change goes through here, so that none undoes another that
-/// is still on its way to the disk.
+/// Serializes all changes to an open store's identity, so that none overwrites another that has not
+/// reached the disk yet.
 pub(super) struct Keeper {
     engine: Arc<dyn KvEngine>,
     known: Level,
@@ -110,7 +107,7 @@ pub(super) struct Keeper {
 }
 
 impl Keeper {
-    /// The identity in `engine`, for a version that knows the levels up to `known`.
+    /// Loads the identity, for a version that supports feature levels up to `supported`.
     pub(super) fn open(engine: Arc<dyn KvEngine>, known: Level) -> Result<Self, IdentityError> {
         let own = Own::load(&*engine)?;
         let keeper = Self { engine, known, own: Mutex::new(own) };
@@ -135,8 +132,8 @@ impl Keeper {
         check_level(level, self.known)
     }
 
-    /// Notes durably that the store's state is of this level, before there is such a state.
-    /// [`IdentityError::Level`] where this version does not know it.
+    /// Durably records a feature level before any state uses it. Fails with
+    /// [`IdentityError::Level`] if this version does not support it.
     pub(super) async fn enter<RT: AsyncRuntime>(&self, level: Level) -> Result<(), IdentityError> {
         self.check(level)?;
         if level <= self.level() {
@@ -145,7 +142,7 @@ impl Keeper {
         self.change::<RT>(|own| own.enter(level)).await
     }
 
-    /// Notes durably that the store's group is of this generation.
+    /// Durably records the generation of the store's group.
     pub(super) async fn join<RT: AsyncRuntime>(
         &self,
         generation: Generation,
@@ -153,7 +150,7 @@ impl Keeper {
         self.change::<RT>(|own| own.generation = generation).await
     }
 
-    /// Notes durably that the store never takes part again.
+    /// Durably records that the store is permanently out of service.
     pub(super) async fn end<RT: AsyncRuntime>(&self, ended: Ended) -> Result<(), IdentityError> {
         self.change::<RT>(|own| own.ended = Some(ended)).await
     }
@@ -168,20 +165,20 @@ impl Keeper {
             change(own);
             let mut batch = Batch::new();
             own.put(&mut batch)?;
-            // Submitted under the lock: the order of the changes is the order on disk.
+            // Submitted under the lock, so that changes reach the disk in order.
             submit_synced::<RT>(&*self.engine, batch)
         };
         Ok(written.await.unwrap_or(Err(Error::Closed))?)
     }
 }
 
-/// Refuses a level that this version does not know.
+/// Rejects a feature level that this version does not support.
 pub(super) fn check_level(level: Level, known: Level) -> Result<(), IdentityError> {
     if level <= known { Ok(()) } else { Err(IdentityError::Level { got: level, known }) }
 }
 
-/// Notes that a store with a log is of the first generation, where it says none: its group was
-/// founded before there were generations. `None` where nothing has to be written.
+/// Builds the write that assigns the first generation to a store that has a Raft log but no
+/// generation, because its group predates generations. Returns `None` if nothing needs writing.
 pub(super) fn founded_before(engine: &dyn KvEngine) -> Result<Option<Batch>, IdentityError> {
     let Some(mut own) = Own::load(engine)? else { return Ok(None) };
     if own.generation != Generation::NONE {
@@ -193,64 +190,50 @@ pub(super) fn founded_before(engine: &dyn KvEngine) -> Result<Option<Batch>, Ide
     Ok(Some(batch))
 }
 
-/// The store belongs to someone else, or to another version.
+/// The store cannot be used by this node or this version.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// The store failed.
     #[error(transparent)]
     Store(#[from] Error),
-    /// The store was made for another node or control plane.
+    /// The store was created for another node or control plane.
     #[error(
         "the Raft store belongs to node {node_id} of control plane {control_plane:?}: check the \
          node id, the name of the control plane and the data directory in the configuration"
     )]
-    Foreign {
-        /// The node that it belongs to.
-        node_id: u64,
-        /// The control plane that it belongs to.
-        control_plane: String,
-    },
-    /// The operator retired it.
+    Foreign { node_id: u64, control_plane: String },
     #[error(
         "this controller's store was retired by `hactl retire`: it never votes or leads again. Move \
          its raft directory away, and add this node to the control plane of today as a new \
          controller"
     )]
     Retired,
-    /// A higher generation of the control plane exists.
     #[error(
         "this controller is of generation {own} of the control plane, and generation {by} exists: \
          it was recovered without this controller, which never votes or leads again. Move its raft \
          directory away, and add this node to the control plane of today as a new controller"
     )]
     Superseded {
-        /// Its own.
+        /// This controller's generation.
         own: Generation,
-        /// The one that exists.
+        /// The newer generation.
         by: Generation,
     },
-    /// The state uses features that this version does not know.
     #[error(
         "the control plane uses features of level {got}, and this version of hanode knows those up \
          to level {known}: all nodes ran a newer version before. Install that version, or a newer \
          one, on this node again"
     )]
     Level {
-        /// The level of the state.
+        /// Feature level of the state.
         got: Level,
-        /// The highest that this version knows.
+        /// Highest level that this version supports.
         known: Level,
     },
-    /// The store was made by a version that this one cannot read.
     #[error("the Raft store has format {got}, and this version reads up to {FORMAT_OF_LEVELS}")]
-    Format {
-        /// Its format.
-        got: u32,
-    },
+    Format { got: u32 },
 }
 
-/// Reads the identity of the store, or draws one where the store is new. It is on disk before this
-/// returns.
+/// Reads the store's ID, or generates one for a new store. The ID is on disk before this returns.
 pub async fn load_or_create<RT: AsyncRuntime>(
     engine: &dyn KvEngine,
     node_id: u64,
@@ -289,14 +272,14 @@ struct Known {
     on_disk: bool,
 }
 
-/// The stores of the peers, as first seen.
+/// The first store ID seen for each peer.
 pub struct PeerStores {
     engine: Arc<dyn KvEngine>,
     known: Mutex<BTreeMap<u64, Known>>,
 }
 
 impl PeerStores {
-    /// Reads what is remembered.
+    /// Loads the remembered store IDs.
     pub fn open(engine: Arc<dyn KvEngine>) -> Result<Self, Error> {
         let mut known = BTreeMap::new();
         let mut problem = None;
@@ -321,13 +304,13 @@ impl PeerStores {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The store under which `node` is known.
+    /// Returns the store ID remembered for `node`.
     pub fn get(&self, node: u64) -> Option<StoreId> {
         self.lock().get(&node).map(|k| k.store.clone())
     }
 
-    /// Lets `node` with `store` take part, or refuses it. The first store seen is on disk before
-    /// this returns: from then on its votes and acknowledgements may count.
+    /// Admits `node` if `store` matches its remembered ID. A first ID is on disk before this
+    /// returns; only then may the node's votes and acknowledgments count.
     pub async fn admit<RT: AsyncRuntime>(&self, node: u64, store: &StoreId) -> Result<(), Refusal> {
         {
             let mut known = self.lock();

@@ -1,29 +1,28 @@
-//! What the Raft store needs from a database.
+//! The key-value engine interface of the Raft store.
 //!
-//! Owns the [`KvEngine`] trait and its vocabulary. RocksDB implements it in `kv_rocks`, memory in
-//! `kv_mem`; one conformance suite (`kv_conformance`) holds for both.
+//! [`KvEngine`] has a RocksDB and an in-memory implementation, which share one conformance suite.
 //!
-//! Writes are submitted and complete later, in the order of submission. That order is the whole
-//! safety argument of the log store: a crash leaves at least everything up to the last synced batch
-//! that was reported done, and no synced batch after it without all that was submitted before. Purges,
-//! truncations and the committed position need no sync: they go to disk with the next batch that does.
+//! Writes complete asynchronously, in submission order. The safety of the log store rests on that
+//! order: a crash preserves at least everything up to the last synced batch that was reported
+//! complete, and preserves a later synced batch only with everything submitted before it. Purges,
+//! truncations and the commit index need no sync: they reach the disk with the next synced batch.
 
 use std::io;
 use std::ops::ControlFlow;
 
-/// A part of the database. Keys of different parts never meet.
+/// A separate key namespace in the database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Space {
     /// Single values: vote, committed, last purged, identities.
     Meta,
-    /// Log entries by index, big-endian.
+    /// Raft log entries, keyed by big-endian index.
     Log,
     /// The snapshot of the state machine.
     State,
 }
 
 impl Space {
-    /// The first byte of each of its keys on disk. Never reuse one for another meaning.
+    /// Returns the prefix byte of this keyspace on disk. Never reuse a tag for another meaning.
     pub const fn tag(self) -> u8 {
         match self {
             Space::Meta => b'm',
@@ -33,67 +32,55 @@ impl Space {
     }
 }
 
-/// One change.
+/// One operation in a batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Write {
     /// Sets `key` to `value`.
     Put(Space, Vec<u8>, Vec<u8>),
-    /// Removes `key`; nothing happens where it does not exist.
+    /// Removes `key` if it exists.
     Delete(Space, Vec<u8>),
 }
 
-/// Changes that happen together or not at all.
+/// Writes that are applied atomically.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Batch(Vec<Write>);
 
 impl Batch {
-    /// An empty batch.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Sets `key` to `value`.
     pub fn put(&mut self, space: Space, key: impl Into<Vec<u8>>, value: Vec<u8>) {
         self.0.push(Write::Put(space, key.into(), value));
     }
 
-    /// Removes `key`.
     pub fn delete(&mut self, space: Space, key: impl Into<Vec<u8>>) {
         self.0.push(Write::Delete(space, key.into()));
     }
 
-    /// The changes, in order.
+    /// Returns the operations in order.
     pub fn writes(&self) -> &[Write] {
         &self.0
     }
 }
 
-/// Why the database did not do what it was asked.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// It cannot be opened.
     #[error("the Raft store in {path} cannot be opened: {reason}")]
-    Open {
-        /// Its directory.
-        path: String,
-        /// What the database says.
-        reason: String,
-    },
-    /// It is damaged. The node must not go on with it.
+    Open { path: String, reason: String },
+    /// The node must not continue with this store.
     #[error(
         "the Raft store is damaged ({what}): {reason}; stop this node, check its disk, and bring \
          it back as a new controller under a new node id"
     )]
     Corrupt {
-        /// The place.
+        /// The corrupt file or record.
         what: String,
-        /// What is wrong with it.
         reason: String,
     },
-    /// Reading or writing failed.
     #[error("the Raft store failed: {0}")]
     Io(String),
-    /// It was closed before the write was done.
+    /// The store was closed before the write completed.
     #[error("the Raft store is closed")]
     Closed,
 }
@@ -108,30 +95,30 @@ impl From<Error> for io::Error {
     }
 }
 
-/// Told once how a write ended. It must not block: it runs on the engine's writer.
+/// Called once with the result of a write. Runs on the engine's writer, so it must not block.
 pub type Done = Box<dyn FnOnce(Result<(), Error>) + Send>;
 
-/// A key and its value.
 pub type Pair = (Vec<u8>, Vec<u8>);
 
-/// Is shown keys and values, and tells whether to go on.
+/// Callback for each key and value of a range scan. Returns whether to continue.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
 /// A small ordered key-value database with asynchronous, ordered writes.
 pub trait KvEngine: Send + Sync + 'static {
-    /// Queues `batch`, never blocking on a disk, and calls `done` once it is readable and, with
-    /// `sync`, on stable storage together with everything submitted before. Batches take effect in
-    /// the order of submission. One without `sync` may wait for the next one with it, and so may its
-    /// `done`. After an error every later write fails too. `done` is dropped
-    /// unused only where the process or the simulated node dies. In a simulator it has to be
-    /// called from a task, since it reads the runtime's clock.
+    /// Queues `batch` without blocking on the disk. Calls `done` once the batch is readable and,
+    /// with `sync`, durable together with everything submitted before it.
+    ///
+    /// Batches take effect in submission order. A batch without `sync`, and its `done`, may be
+    /// delayed until the next batch with `sync`. After an error every later write fails too. `done`
+    /// is dropped uncalled only if the process or the simulated node dies. In the simulator it must
+    /// be called from a task, because it reads the runtime's clock.
     fn submit(&self, batch: Batch, sync: bool, done: Done);
 
-    /// The value of `key`, as far as writes are done.
+    /// Returns the value of `key` as of the completed writes.
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, Error>;
 
-    /// Shows `visit` the keys of `from..to` in order, as they were when the call began, until it
-    /// breaks.
+    /// Calls `visit` for each key in `from..to`, in order, until it breaks. Sees the data as of the
+    /// start of the call.
     fn range(
         &self,
         space: Space,
@@ -140,6 +127,6 @@ pub trait KvEngine: Send + Sync + 'static {
         visit: &mut Visit<'_>,
     ) -> Result<(), Error>;
 
-    /// The greatest key of `space`, with its value.
+    /// Returns the greatest key of `space` and its value.
     fn last(&self, space: Space) -> Result<Option<Pair>, Error>;
 }

@@ -1,8 +1,8 @@
-//! The key-value engine in memory: for the simulator and for tests.
+//! In-memory key-value engine for the simulator and tests.
 //!
-//! Owns [`KvMem`]: a durable image, what is readable, and the ordered list of writes that no sync
-//! has covered, so that a crash can lose any suffix of them. It reads no clock: whoever made it
-//! with [`KvMem::queued`] decides when each write happens.
+//! [`KvMem`] holds a durable image, a readable image and the ordered list of unsynced writes, so
+//! that a crash can lose any suffix of them. It reads no clock: with [`KvMem::queued`], the caller
+//! decides when each write executes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -27,7 +27,7 @@ struct Inner {
     failed: Option<Error>,
 }
 
-/// The engine in memory. Clones are handles of one database.
+/// The in-memory engine. Clones share one database.
 #[derive(Clone)]
 pub struct KvMem {
     inner: Arc<Mutex<Inner>>,
@@ -41,12 +41,12 @@ impl Default for KvMem {
 }
 
 impl KvMem {
-    /// An empty database that does every write at once, inside `submit`.
+    /// Creates an empty database that executes every write inside `submit`.
     pub fn new() -> Self {
         Self { inner: Arc::default(), on_submit: None }
     }
 
-    /// An empty database that does nothing until [`step`](Self::step) is called. `on_submit` is
+    /// Creates an empty database that executes writes only in [`step`](Self::step). `on_submit` is
     /// called after each submission, so that the simulator can schedule a step.
     pub fn queued(on_submit: impl Fn() + Send + Sync + 'static) -> Self {
         Self { inner: Arc::default(), on_submit: Some(Arc::new(on_submit)) }
@@ -56,7 +56,8 @@ impl KvMem {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Does the oldest write that waits, and reports it. `false` where none waits.
+    /// Executes the oldest queued write and calls its callback. Returns `false` if the queue is
+    /// empty.
     pub fn step(&self) -> bool {
         let (done, result) = {
             let mut inner = self.lock();
@@ -77,23 +78,22 @@ impl KvMem {
             };
             (done, result)
         };
-        // Outside the lock: the receiver may read, or write again.
+        // Outside the lock, because the callback may read or write.
         done(result);
         true
     }
 
-    /// How many writes wait for a step.
     pub fn waiting(&self) -> usize {
         self.lock().queue.len()
     }
 
-    /// How many writes a crash can lose: done without a sync after them, or waiting.
+    /// Returns the number of writes that a crash can lose: unsynced or still queued.
     pub fn losable(&self) -> usize {
         let inner = self.lock();
         inner.unsynced.len() + inner.queue.len()
     }
 
-    /// Makes every write from now on fail with `error`.
+    /// Makes every subsequent write fail with `error`.
     pub fn fail(&self, error: Error) {
         self.lock().failed = Some(error);
     }
@@ -105,8 +105,8 @@ impl KvMem {
         KvMem { inner: Arc::new(Mutex::new(inner)), on_submit: None }
     }
 
-    /// What a crash leaves: the durable image and the first `keep` of the writes that no sync has
-    /// covered. The reports of the rest are dropped, and this handle is not to be used any more.
+    /// Simulates a crash. Returns the durable image plus the first `keep` unsynced writes. The
+    /// callbacks of the rest are dropped, and this handle must not be used again.
     pub fn crash(&self, keep: usize) -> KvMem {
         let mut inner = self.lock();
         let mut image = std::mem::take(&mut inner.durable);
@@ -121,7 +121,8 @@ impl KvMem {
         KvMem { inner: Arc::new(Mutex::new(inner)), on_submit: None }
     }
 
-    /// Flips one bit of a value, as a bad disk would. `false` where the key does not exist.
+    /// Flips one bit of a value to simulate disk corruption. Returns `false` if the key does not
+    /// exist.
     pub fn flip_bit(&self, space: Space, key: &[u8], bit: usize) -> bool {
         let mut inner = self.lock();
         let Inner { durable, readable, .. } = &mut *inner;
@@ -151,7 +152,7 @@ fn apply(image: &mut Image, batch: &Batch) {
     }
 }
 
-/// The keys of `space` in `from..to`, with their values, in order.
+/// Returns the keys of `space` in `from..to` and their values, in order.
 pub fn pairs<V: Clone>(
     image: &BTreeMap<(Space, Vec<u8>), V>,
     space: Space,
@@ -169,9 +170,9 @@ pub fn pairs<V: Clone>(
         .collect()
 }
 
-/// The greatest key of `space`, with its value.
+/// Returns the greatest key of `space` and its value.
 pub fn last_pair<V>(image: &BTreeMap<(Space, Vec<u8>), V>, space: Space) -> Option<(&Vec<u8>, &V)> {
-    // Spaces are in the order of their keys: the end of this one is before the next.
+    // Keyspaces are ordered, so this one ends where the next begins.
     let end = match space {
         Space::Meta => Bound::Excluded((Space::Log, Vec::new())),
         Space::Log => Bound::Excluded((Space::State, Vec::new())),

@@ -1,8 +1,8 @@
-//! The replicated state of the control plane: openraft, its store, its network, and a handle.
+//! The Raft layer of the control plane: openraft, its store, its network, and a handle.
 //!
-//! The only place that names openraft. It knows nothing about PostgreSQL: it carries the domain's
-//! commands, applies them with `domain::apply`, and publishes the state. Everything is generic
-//! over [`AsyncRuntime`], so that the simulator runs this very code.
+//! This is the only module that uses openraft. It knows nothing about PostgreSQL: it replicates the
+//! domain's commands, applies them with `domain::apply`, and publishes the state. Everything is
+//! generic over [`AsyncRuntime`], so that the simulator runs the same code.
 //!
 //! ```text
 //! handle.propose -> core -> log_store -> kv (one writer, one sync a group)
@@ -10,8 +10,6 @@
 //!                     v
 //!               state_machine -> domain::apply -> watch<Applied>
 //! ```
-//!
-//! May import the domain, the clock, `net` and the generated code.
 
 pub mod append_monitor;
 mod barrier;

@@ -1,8 +1,8 @@
-//! A core that does not answer any more has ended, though it does not say so.
+//! Liveness check that detects a hung Raft core.
 //!
-//! Everything that this node does in the group goes through one task. Should that ever wait for ever,
-//! by a fault of ours or of openraft, the node would neither lead nor follow, and nobody would be
-//! told. So it is asked for a sign of life.
+//! All Raft work of a node goes through one task. If a bug here or in openraft blocked that task
+//! forever, the node would neither lead nor follow, and no error would be reported. So the task is
+//! probed periodically.
 
 use std::time::Duration;
 
@@ -12,15 +12,14 @@ use quorate_host::watch;
 
 use crate::service::Core;
 
-/// How often it is asked.
 const ASK_EVERY: Duration = Duration::from_secs(5);
-/// How long one answer may take.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
-/// After so many questions without an answer it counts as ended. More than one, since a process that
-/// was itself stopped for long finds all its deadlines over. Longer than a vote may wait for the disk.
+/// Number of consecutive probe timeouts after which the core counts as terminated. More than one,
+/// because a process that was suspended finds all its deadlines expired. In total longer than a
+/// vote may wait for the disk.
 const UNANSWERED_MAX: u32 = 4;
 
-/// Asks until the core ends; tells where it does not answer.
+/// Probes the core until it terminates. Sets `hangs` if it stops responding.
 pub(super) async fn watch<RT: AsyncRuntime>(core: Core<RT>, hangs: watch::Sender<bool>) {
     let mut unanswered = 0;
     while unanswered < UNANSWERED_MAX {

@@ -1,14 +1,14 @@
-//! The Raft log and vote on a key-value engine.
+//! Storage of the Raft log and vote on a key-value engine.
 //!
-//! Owns the keys of the log and the order of its writes. The rules, each of which a crash test
-//! holds:
-//! - writes reach the engine in the order in which openraft asks for them, and the engine keeps
-//!   that order, so a crash leaves a prefix;
-//! - a vote is on disk before `save_vote` returns, entries are before their callback is called;
-//! - truncation, purge and the committed position ride unsynced before the next synced write:
-//!   losing them repeats work, and never shows an entry that a later synced write replaced;
-//! - nothing here waits for a disk on the task of the Raft core, but for the vote, which openraft
-//!   waits for there: so that has an end.
+//! Crash tests check each of these rules:
+//! - Writes reach the engine in the order openraft issues them, and the engine keeps that order, so
+//!   a crash leaves a prefix.
+//! - A vote is durable before `save_vote` returns. Entries are durable before their callback is
+//!   called.
+//! - Truncations, purges and the commit index are written unsynced, ahead of the next synced write.
+//!   Losing them repeats work, but never exposes an entry that a later synced write replaced.
+//! - The Raft core task never waits for the disk, except for the vote, which openraft awaits there.
+//!   That wait has a timeout.
 
 use std::fmt::Debug;
 use std::io;
@@ -32,12 +32,12 @@ pub(super) const VOTE: &[u8] = b"vote";
 pub(super) const COMMITTED: &[u8] = b"committed";
 pub(super) const PURGED: &[u8] = b"purged";
 
-/// Bound of one read for replication, so that a message stays small: it ends after the entry that
-/// passes it.
+/// Size limit of one read for replication, to keep messages small. The read ends after the entry
+/// that crosses the limit.
 const READ_BYTES_MAX: usize = 1 << 20;
 
-/// How long a vote may wait for the disk. The core does nothing else meanwhile, and what others tell it
-/// piles up, until it waits for itself. A store that takes longer has failed, and is opened anew.
+/// Timeout for writing a vote. The core is blocked meanwhile, and its incoming messages pile up
+/// until it deadlocks. A store that takes longer counts as failed and is reopened.
 const VOTE_MAX: Duration = Duration::from_secs(10);
 
 struct Shared<RT: AsyncRuntime> {
@@ -47,7 +47,7 @@ struct Shared<RT: AsyncRuntime> {
     monitor: Arc<AppendMonitor<RT>>,
 }
 
-/// The log. Clones are handles of one log.
+/// The Raft log. Clones share one log.
 pub struct LogStore<RT: AsyncRuntime>(Arc<Shared<RT>>);
 
 impl<RT: AsyncRuntime> Clone for LogStore<RT> {
@@ -60,7 +60,7 @@ fn key(index: u64) -> [u8; 8] {
     index.to_be_bytes()
 }
 
-/// Writes `batch` with a sync and waits for it.
+/// Writes `batch` and waits until it is durable.
 pub(super) async fn write_synced<RT: AsyncRuntime>(
     engine: &dyn KvEngine,
     batch: Batch,
@@ -68,7 +68,7 @@ pub(super) async fn write_synced<RT: AsyncRuntime>(
     submit_synced::<RT>(engine, batch).await.unwrap_or(Err(Error::Closed))
 }
 
-/// Queues `batch` with a sync at once; the future tells when it is done.
+/// Queues a synced write of `batch` immediately. The future resolves when it completes.
 pub(super) fn submit_synced<RT: AsyncRuntime>(
     engine: &dyn KvEngine,
     batch: Batch,
@@ -78,7 +78,7 @@ pub(super) fn submit_synced<RT: AsyncRuntime>(
         batch,
         true,
         Box::new(move |result| {
-            // Nobody waits any more where the core has stopped.
+            // The receiver is gone if the core has stopped.
             let _ = tx.send(result);
         }),
     );
@@ -86,15 +86,15 @@ pub(super) fn submit_synced<RT: AsyncRuntime>(
 }
 
 impl<RT: AsyncRuntime> LogStore<RT> {
-    /// Opens the log on `engine`. It reads and checks every entry, so that damage stops the node
-    /// at its start and not in the middle of an election.
+    /// Opens the Raft log on `engine`. Verifies every entry, so that corruption stops the node at
+    /// startup and not during an election.
     pub fn open(engine: Arc<dyn KvEngine>) -> Result<Self, Error> {
         Self::load(engine, false)
     }
 
-    /// The same for openraft's test suite, whose logs begin with any index. A real one begins with
-    /// the first membership, index 0: where that is missing and was not purged, the store is
-    /// damaged.
+    /// Opens the log for openraft's test suite, whose logs start at any index. A real log starts
+    /// with the first membership at index 0, and is corrupt if that entry is missing without a
+    /// purge.
     pub fn open_for_suite(engine: Arc<dyn KvEngine>) -> Result<Self, Error> {
         Self::load(engine, true)
     }
@@ -142,20 +142,20 @@ impl<RT: AsyncRuntime> LogStore<RT> {
         })))
     }
 
-    /// `true` where neither a vote nor an entry was ever stored.
+    /// Returns `true` if no vote or entry was ever stored.
     pub fn is_empty(&self) -> bool {
         let tail = self.tail();
         tail.vote.is_none() && tail.last().is_none()
     }
 
-    /// `true` where an entry of an elected leader was stored: more than the first membership, which
-    /// a founder writes for itself with index 0.
+    /// Returns `true` if an entry from an elected leader was stored, that is, more than the initial
+    /// membership that a founder writes at index 0.
     pub fn is_established(&self) -> bool {
         self.tail().last().is_some_and(|last| last.index > 0)
     }
 
-    /// Checks that the vote is there: an entry of a term is taken only after that term's vote is on
-    /// disk. A store that has lost its vote would vote a second time.
+    /// Checks that the stored vote is not older than the last entry. An entry is accepted only
+    /// after the vote of its term is durable. A store that has lost its vote would vote twice.
     pub fn check_vote(&self) -> Result<(), Error> {
         let tail = self.tail();
         let voted = tail.vote.map_or(0, |vote| vote.leader_id.term);
@@ -168,18 +168,18 @@ impl<RT: AsyncRuntime> LogStore<RT> {
         }
     }
 
-    /// The last entry that is gone from the log because a snapshot covers it.
+    /// Returns the last entry that was purged because a snapshot covers it.
     pub fn purged(&self) -> Option<LogId> {
         self.tail().purged()
     }
 
-    /// The measure of appends.
+    /// Returns the monitor of append latency.
     pub fn monitor(&self) -> Arc<AppendMonitor<RT>> {
         self.0.monitor.clone()
     }
 
-    /// Whether the disk takes a write within this time. `false` at once where the last question still
-    /// waits for it.
+    /// Checks whether the disk completes a synced write in the given time. Returns `false`
+    /// immediately if the previous probe is still pending.
     pub async fn disk_answers(&self, within: Duration) -> bool {
         if !self.0.monitor.ask() {
             return false;
@@ -187,11 +187,11 @@ impl<RT: AsyncRuntime> LogStore<RT> {
         let (tx, rx) = <RT::Oneshot as Oneshot>::channel();
         let monitor = self.0.monitor.clone();
         let done = move |result: Result<(), Error>| {
-            // A store that has failed never answers again, like one that hangs.
+            // A failed store is treated like a hung one: the probe stays pending.
             if result.is_ok() {
                 monitor.answered();
             }
-            // Nobody waits any more where it came late.
+            // The receiver is gone after a timeout.
             let _ = tx.send(result.is_ok());
         };
         self.0.engine.submit(Batch::new(), true, Box::new(done));
@@ -202,13 +202,13 @@ impl<RT: AsyncRuntime> LogStore<RT> {
         self.0.tail.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues a batch that no one waits for. A failure shows at the next write that someone does.
+    /// Queues a batch without awaiting it. A failure surfaces at the next awaited write.
     fn submit_unsynced(&self, batch: Batch) {
         self.0.engine.submit(batch, false, Box::new(|_| {}));
     }
 
-    /// The held entries of `range`, in order and without a hole: all of them, or where they exceed
-    /// `bytes_max` as many as reach it.
+    /// Returns the stored entries in `range`, in order and without gaps. Stops once their size
+    /// reaches `bytes_max`.
     fn read(&self, range: Range<u64>, bytes_max: usize) -> Result<Vec<Entry>, Error> {
         let (wanted, on_disk, from_memory) = {
             let tail = self.tail();
@@ -245,8 +245,8 @@ impl<RT: AsyncRuntime> LogStore<RT> {
             bytes += size;
             entries.push(entry);
         }
-        // A purge or a truncation may have run since the bounds were taken: entries that are gone
-        // by now may be missing at either end, all others must be here.
+        // A purge or truncation may have run since the bounds were read. Entries that it removed
+        // may be missing at either end; all others must be present.
         let held = self.tail().held();
         let start = wanted.start.max(held.start);
         let end = if bytes < bytes_max { wanted.end.min(held.end) } else { start };
@@ -266,7 +266,6 @@ fn hole(near: u64) -> Error {
     }
 }
 
-/// `range` as a half-open one.
 fn half_open(range: &impl RangeBounds<u64>) -> Range<u64> {
     let start = match range.start_bound() {
         Bound::Included(i) => *i,
@@ -362,12 +361,12 @@ impl<RT: AsyncRuntime> RaftLogStorage<TypeConfig<RT>> for LogStore<RT> {
         }
         self.0.monitor.begin(number);
         let shared = self.0.clone();
-        // The tail is not locked here: the engine may call back at once.
+        // Do not hold the tail lock here: the engine may call back synchronously.
         self.0.engine.submit(
             batch,
             !without(Mutant::AppendNotSynced),
             Box::new(move |result| {
-                // An append that failed stays in flight: the watchdog may see it as stuck.
+                // A failed append stays in flight, so that the watchdog can see it as stalled.
                 if result.is_ok() {
                     shared.tail.lock().unwrap_or_else(PoisonError::into_inner).done(number);
                     shared.monitor.end(number);

@@ -1,15 +1,15 @@
-//! What the log store knows without the disk.
+//! In-memory state of the log store: log bounds, vote, and a cache of the newest entries.
 //!
-//! Owns the bounds of the log, the vote, and the newest entries in memory. Entries whose write is
-//! not done are always here, since the database cannot show them yet; beyond them a bounded number
-//! is kept, so that replication and apply rarely read the disk. No I/O happens here.
+//! Entries with an incomplete write are always cached, because the database cannot return them yet.
+//! A bounded number of written entries is cached too, so that replication and apply rarely read the
+//! disk. This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 use crate::types::{Entry, LogId, Vote};
 
-/// Bounds of what is kept of entries that are on disk.
+/// Cache limits for entries that are already on disk.
 const KEEP_ENTRIES_MAX: usize = 1024;
 const KEEP_BYTES_MAX: usize = 1 << 20;
 
@@ -19,7 +19,6 @@ struct Kept {
     write: u64,
 }
 
-/// An append that does not continue the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the entry with index {got} does not continue the log: {expected} is next")]
 pub struct Hole {
@@ -27,16 +26,16 @@ pub struct Hole {
     expected: u64,
 }
 
-/// The bounds and the newest part of the log.
+/// The bounds and the newest entries of the Raft log.
 #[derive(Default)]
 pub struct LogTail {
-    /// The vote, as far as it is on disk.
+    /// The last durable vote.
     pub vote: Option<Vote>,
     /// The last entry known to be committed.
     pub committed: Option<LogId>,
     purged: Option<LogId>,
     last: Option<LogId>,
-    /// Index of the first entry, or of the next one where there is none.
+    /// Index of the first entry, or of the next entry if the log is empty.
     first: u64,
     anywhere: bool,
     kept: BTreeMap<u64, Kept>,
@@ -45,35 +44,35 @@ pub struct LogTail {
 }
 
 impl LogTail {
-    /// The bounds as they were found on disk. `held` is the first and the last entry of a log that
-    /// is not empty.
+    /// Creates the tail from the bounds found on disk. `held` is the first and last entry of a
+    /// non-empty log.
     pub fn new(purged: Option<LogId>, held: Option<(LogId, LogId)>) -> Self {
         let first = held.map_or(next(purged), |(first, _)| first.index);
         Self { purged, last: held.map(|(_, last)| last).or(purged), first, ..Self::default() }
     }
 
-    /// Lets a log that was always empty begin with any index instead of 0.
+    /// Allows a log that has always been empty to start at any index instead of 0.
     pub fn begin_anywhere(mut self) -> Self {
         self.anywhere = true;
         self
     }
 
-    /// The last entry that was purged.
+    /// Returns the last purged entry.
     pub fn purged(&self) -> Option<LogId> {
         self.purged
     }
 
-    /// The last entry, or the last purged one where the log is empty.
+    /// Returns the last entry, or the last purged entry if the log is empty.
     pub fn last(&self) -> Option<LogId> {
         self.last
     }
 
-    /// The indexes that the log holds.
+    /// Returns the range of indexes in the log.
     pub fn held(&self) -> Range<u64> {
         self.first..next(self.last).max(self.first)
     }
 
-    /// Adds `entry`, of `bytes` serialised, as part of write number `write`.
+    /// Appends `entry`, whose serialized size is `bytes`, as part of write number `write`.
     pub fn append(&mut self, entry: Entry, bytes: usize, write: u64) -> Result<(), Hole> {
         let expected = next(self.last);
         let got = entry.log_id.index;
@@ -90,7 +89,7 @@ impl LogTail {
         Ok(())
     }
 
-    /// Removes everything after `keep`; returns the indexes that are gone.
+    /// Removes all entries after `keep` and returns their indexes.
     pub fn truncate_after(&mut self, keep: Option<LogId>) -> Range<u64> {
         let end = self.held().end;
         let from = next(keep).clamp(self.held().start, end);
@@ -101,7 +100,7 @@ impl LogTail {
         from..end
     }
 
-    /// Removes everything up to `upto`; returns the indexes that are gone.
+    /// Removes all entries up to and including `upto` and returns their indexes.
     pub fn purge(&mut self, upto: LogId) -> Range<u64> {
         let held = self.held();
         if self.purged.is_some_and(|purged| purged.index >= upto.index) {
@@ -117,7 +116,7 @@ impl LogTail {
         gone
     }
 
-    /// Write number `write`, and so all before it, can be read from the database now.
+    /// Records that write number `write` and all earlier writes are readable from the database.
     pub fn done(&mut self, write: u64) {
         self.written = self.written.max(write);
         while (self.kept.len() > KEEP_ENTRIES_MAX || self.kept_bytes > KEEP_BYTES_MAX)
@@ -128,8 +127,8 @@ impl LogTail {
         }
     }
 
-    /// The entries of `range` from memory with their sizes in bytes, and the part before them that
-    /// only the database has.
+    /// Splits `range` into the prefix that must be read from the database and the cached entries,
+    /// with their sizes in bytes.
     pub fn read(&self, range: Range<u64>) -> (Range<u64>, Vec<(Entry, usize)>) {
         let first_kept = self.kept.first_key_value().map_or(range.end, |(index, _)| *index);
         let split = first_kept.clamp(range.start, range.end.max(range.start));
@@ -146,7 +145,7 @@ impl LogTail {
     }
 }
 
-/// The index after `log_id`; zero where there is none.
+/// Returns the index after `log_id`, or 0 for `None`.
 pub fn next(log_id: Option<LogId>) -> u64 {
     log_id.map_or(0, |id| id.index + 1)
 }

@@ -1,8 +1,8 @@
-//! Who votes: changes of the group's membership.
+//! Raft membership changes.
 //!
-//! Owns the single steps by which `controller::change_nodes` adds and removes a controller. Each goes
-//! through the log, so a second one is refused while one is under way. A node id belongs to one
-//! store for ever: a replaced host comes in under a new one.
+//! Implements the single steps with which `controller::change_nodes` adds and removes a controller.
+//! Each step goes through the Raft log, so a second is rejected while one is in progress. A node ID
+//! belongs to one store forever: a replacement host joins under a new ID.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,32 +17,31 @@ use crate::handle::Handle;
 use crate::role::{fatal_reason, own_leadership};
 use crate::types::{Leadership, LogId, Peer, TypeConfig};
 
-/// Why the membership was not changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
-    /// This node does not lead. Nothing was changed.
+    /// This node is not the leader. Nothing was changed.
     #[error("this controller does not lead the control plane")]
     NotLeader {
-        /// Where to go.
+        /// The current leader, if known.
         leader: Option<Leader>,
     },
-    /// Another change is under way, or this leadership is too young. Try again.
+    /// Another change is in progress, or the leader was only just elected. Retry.
     #[error("another change of the controllers is under way")]
     InProgress,
-    /// No answer in time: it may have happened, may happen later, or never. A controller that was
-    /// to be added may have been added without a vote, which harms nothing: try again.
+    /// Timed out: the change may have taken effect, may do so later, or never. A new controller may
+    /// have been added as a learner, which is harmless. Retry.
     #[error("it is unknown whether the change of the controllers takes effect")]
     Unknown,
-    /// The rules forbid it. Nothing was changed.
+    /// The change is invalid. Nothing was changed.
     #[error("the controllers cannot be changed like this: {0}")]
     Refused(String),
-    /// The Raft core has ended.
+    /// The Raft core has terminated.
     #[error(transparent)]
     Fatal(FatalReason),
 }
 
-/// What a step is bound to: a leadership, and a membership. Where either has changed since, the step
-/// is refused instead of taken.
+/// The term and membership for which a step was planned. The step is rejected if either has
+/// changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Anchor {
     term: u64,
@@ -50,7 +49,6 @@ pub struct Anchor {
 }
 
 impl Anchor {
-    /// The term of the leadership.
     pub fn term(self) -> u64 {
         self.term
     }
@@ -59,7 +57,8 @@ impl Anchor {
 type WriteError<RT> = RaftError<TypeConfig<RT>, ClientWriteError<TypeConfig<RT>>>;
 
 impl<RT: AsyncRuntime> Handle<RT> {
-    /// The group as this node leads it, and what a step that rests on it is bound to.
+    /// Returns the leader's view of the group, and the precondition for a step planned from it.
+    /// Returns `None` unless this node is the leader.
     pub fn group(&self) -> Option<(Group, Anchor)> {
         let near = |lag: &Option<u64>| lag.is_some_and(|entries| entries <= LAG_ENTRIES_MAX);
         let numbers = self.metrics();
@@ -82,9 +81,9 @@ impl<RT: AsyncRuntime> Handle<RT> {
         Some((group, Anchor { term, membership: *m.membership_config.log_id() }))
     }
 
-    /// Takes one step of a change of the membership: only while this node leads in the anchor's
-    /// term and the membership is the one that the step was chosen for. `peer` is the node that is
-    /// added. [`Step::HandOver`] and [`Step::Expire`] are not of this kind, and change nothing.
+    /// Executes one step of a membership change, provided that the term and membership still match
+    /// `anchor`. `peer` is the node being added. [`Step::HandOver`] and [`Step::Expire`] are not
+    /// membership changes and do nothing here.
     pub async fn change_nodes(
         &self,
         step: Step,
@@ -98,7 +97,8 @@ impl<RT: AsyncRuntime> Handle<RT> {
             Step::Promote(id) => (ChangeMembers::AddVoterIds(of(id)), true),
             Step::RemoveVoter(id) => (ChangeMembers::RemoveVoters(of(id)), false),
             Step::RemoveLearner(id) => (ChangeMembers::RemoveNodes(of(id)), false),
-            // What the joint membership was to end in; a voter that it drops is no learner after.
+            // Moves to the target of the joint configuration. A removed voter does not become a
+            // learner.
             Step::Flatten => (ChangeMembers::AddVoterIds(BTreeSet::new()), false),
             Step::HandOver | Step::Expire(_) => return Ok(()),
         };
@@ -110,7 +110,8 @@ impl<RT: AsyncRuntime> Handle<RT> {
         self.outcome(RT::timeout(deadline, change).await)
     }
 
-    /// Members that answer now, this node included. Of a leader.
+    /// Returns the members that currently respond, including this node. Meaningful only on the
+    /// leader.
     pub fn reachable(&self) -> BTreeSet<u64> {
         let contacts = self.metrics().contacts;
         let near = contacts.iter().filter(|(_, since)| **since <= self.0.contact_max);

@@ -1,7 +1,7 @@
-//! The client side of Raft's RPCs.
+//! Client side of the Raft RPCs.
 //!
-//! Owns how openraft's requests become messages to a peer and what each failure means to openraft.
-//! Every call has a deadline; nothing here dials.
+//! Converts openraft's requests into peer messages, and failures into openraft's errors. Every call
+//! has a timeout. Connecting is left to the transport.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -35,47 +35,45 @@ use crate::wire::{
     Transport, TransportError,
 };
 
-/// Who this node is, in every message that it sends.
+/// This node's identity, sent with every message.
 #[derive(Debug, Clone)]
 pub struct Identity {
     /// Name of the control plane.
     pub control_plane: String,
-    /// This node.
     pub node_id: u64,
-    /// Its store.
     pub store: StoreId,
-    /// Its generation.
+    /// The generation that this node belongs to.
     pub(super) standing: Standing,
-    /// The highest level of features that it knows.
+    /// Highest feature level that this node supports.
     pub level: Level,
 }
 
 impl Identity {
-    /// The header of a message to `to`.
+    /// Returns the header for a message to node `to`.
     pub fn header(&self, to: u64) -> Header {
         let Self { control_plane, node_id, store, standing, .. } = self.clone();
         Header { control_plane, from: node_id, store, to, generation: standing.own() }
     }
 }
 
-/// Why a peer gave no answer.
+/// Failure of an RPC to a peer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AskError {
-    /// No reply came.
+    /// No reply arrived.
     #[error(transparent)]
     Transport(#[from] TransportError),
-    /// One side refused the other.
+    /// One side rejected the other.
     #[error(transparent)]
     Refused(#[from] Refusal),
 }
 
-/// Asks peers.
+/// Sends RPCs to peers and verifies the identity in their replies.
 pub struct Caller<T> {
     transport: T,
     identity: Identity,
     peers: Arc<PeerStores>,
     members: BTreeMap<u64, Peer>,
-    /// Peers whose refusal was logged: it comes again with every heartbeat.
+    /// Peers whose rejection was already logged, because it recurs with every heartbeat.
     warned: Mutex<BTreeSet<u64>>,
     fitness: fitness::Shared,
     pub(super) floor: CommitFloor,
@@ -83,7 +81,7 @@ pub struct Caller<T> {
 }
 
 impl<T: Transport> Caller<T> {
-    /// A caller for this node. `members` are the configured addresses.
+    /// `members` holds the configured peer addresses.
     pub fn new(
         transport: T,
         identity: Identity,
@@ -102,12 +100,13 @@ impl<T: Transport> Caller<T> {
         }
     }
 
-    /// While it is quiet, nothing is sent that a follower could take for a heartbeat.
+    /// Returns the shared fitness state. While it is `quiet`, nothing is sent that a follower could
+    /// take for a heartbeat.
     pub(super) fn fitness(&self) -> fitness::Shared {
         self.fitness.clone()
     }
 
-    /// Asks `target`, and knows after it with which store it answers.
+    /// Sends a request to `target`. Returns the peer's store ID and the reply.
     pub async fn ask<RT: AsyncRuntime, B: Serialize + Sync, R: DeserializeOwned>(
         &self,
         (target, peer): (u64, &Peer),
@@ -116,7 +115,7 @@ impl<T: Transport> Caller<T> {
         deadline: Duration,
     ) -> Result<(StoreId, R), AskError> {
         let request = wire::encode(&self.identity.header(target), body, raw)?;
-        // The transport has the deadline too; this one holds where it does not keep it.
+        // A second timeout, in case the transport does not honor its own.
         let call = self.transport.call(peer, method, request, deadline);
         let reply = RT::timeout(deadline, call).await.map_err(|_| TransportError::Timeout)??;
         let result = self.read::<RT, R>(target, method, &reply).await;
@@ -147,13 +146,13 @@ impl<T: Transport> Caller<T> {
         if let Err(refusal) = self.identity.standing.check(theirs)
             && !undecided
         {
-            // The refusal of the peer says more.
+            // Prefer the peer's rejection, which has more detail.
             message.body::<Result<R, Refusal>>()??;
             return Err(refusal);
         }
         let body = message.body::<Result<R, Refusal>>()??;
         if method != Method::Hello {
-            // Its vote or acknowledgement is about to count.
+            // The peer's vote or acknowledgment is about to be counted.
             self.peers.admit::<RT>(from, &store).await?;
         }
         Ok((store, body))
@@ -169,7 +168,7 @@ impl<T: Transport> Caller<T> {
     }
 }
 
-/// Makes clients for openraft.
+/// Creates per-peer clients for openraft.
 pub struct NetworkFactory<T> {
     pub(super) caller: Arc<Caller<T>>,
     pub(super) append_timeout: Duration,
@@ -181,15 +180,15 @@ impl<RT: AsyncRuntime, T: Transport> RaftNetworkFactory<TypeConfig<RT>> for Netw
     type Network = Client<T, AppendReply<RT>>;
 
     async fn new_client(&mut self, target: u64, node: &Peer) -> Self::Network {
-        // The configured address wins over the one in the log: a moved controller is reached where
-        // it is now.
+        // The configured address overrides the one in the Raft log, so that a moved controller is
+        // reachable.
         let peer = self.caller.members.get(&target).unwrap_or(node).clone();
         let (caller, append_timeout) = (self.caller.clone(), self.append_timeout);
         Client { caller, target, peer, append_timeout, heartbeats: Heartbeats::default() }
     }
 }
 
-/// Talks to one peer. `A` is the reply to an append.
+/// RPC client for one peer. `A` is the reply type of an append.
 pub struct Client<T, A> {
     caller: Arc<Caller<T>>,
     target: u64,
@@ -230,7 +229,7 @@ impl<T: Transport, A> Client<T, A> {
         answer.await.map(|(_, reply)| reply).map_err(|e| self.rpc_error(e, option, action))
     }
 
-    /// A vote counts until openraft itself gives it up: whoever votes has to write it down first.
+    /// Waits for openraft's hard timeout, because the voter must persist its vote before replying.
     async fn ask_for_vote<RT: AsyncRuntime>(
         &self,
         method: Method,
@@ -258,7 +257,7 @@ impl<T: Transport, A> Client<T, A> {
                 target: self.target,
                 timeout: option.soft_ttl(),
             }),
-            // openraft waits a little before it tries again.
+            // `Unreachable` makes openraft back off before it retries.
             AskError::Transport(e) => RPCError::Unreachable(Unreachable::new(&e)),
             AskError::Refused(Refusal::Malformed(m)) => {
                 RPCError::Network(NetworkError::from_string(m))
@@ -285,7 +284,7 @@ impl<T: Transport, A> Client<T, A> {
             crc: crc32c::crc32c(data),
             offset: 0,
         };
-        // The receiver may ask to begin again once where it has forgotten the beginning.
+        // Allow for one restart of the transfer, in case the receiver has lost the earlier chunks.
         for _ in 0..2 * (data.len() / CHUNK_BYTES + 2) {
             let from = usize::try_from(chunk.offset).unwrap_or(usize::MAX).min(data.len());
             let piece = &data[from..data.len().min(from + CHUNK_BYTES)];
@@ -349,7 +348,7 @@ impl<RT: AsyncRuntime, T: Transport> RaftNetworkV2<TypeConfig<RT>> for Client<T,
         self.ask_for_vote(Method::Vote, &rpc, &option).await
     }
 
-    /// The trait's default grants without asking anybody, which would make Pre-Vote a formality.
+    /// The default implementation grants without contacting the peer, which would defeat Pre-Vote.
     async fn pre_vote(
         &mut self,
         rpc: VoteRequest<TypeConfig<RT>>,

@@ -1,13 +1,13 @@
-//! The store of a controller that does not run: reading it, retiring it, and making it the
-//! beginning of a new generation.
+//! Offline access to a stopped controller's Raft store: read it, retire it, or start a new
+//! generation from it.
 //!
-//! Owns how a group with one voter is written so that openraft goes on from it: a snapshot of the
-//! state that names the one voter, an empty log after it, a vote that is not older than it. All of
-//! it is one synced batch, so that a store is never half of one generation and half of another.
+//! A new generation is written as a single-voter group that openraft can resume: a snapshot that
+//! names the voter, an empty log after it, and a vote no older than the snapshot. All of this is
+//! one synced batch, so a store never mixes two generations.
 //!
-//! Every log entry that is there counts as committed. One that never was is like one that a new
-//! leader finds in its log; one that was overwritten elsewhere belongs to a state that is in doubt
-//! anyway, see `domain::rescue`.
+//! Every log entry present counts as committed. An uncommitted entry is like one that a new leader
+//! finds in its log. An entry that was overwritten elsewhere belongs to a state that is in doubt
+//! anyway; see `domain::rescue`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -29,68 +29,60 @@ use crate::types::{Entry, LogId, Peer, SnapshotMeta, StoredMembership, Vote, log
 use crate::wire::StoreId;
 use crate::{record, removal};
 
-/// What a store holds.
 #[derive(Debug, Clone)]
 pub struct Contents {
-    /// Whose it is.
+    /// The node that owns the store.
     pub node_id: u64,
-    /// Of which control plane.
+    /// Name of the control plane.
     pub control_plane: String,
-    /// Its identity.
     pub store: StoreId,
-    /// The generation of its group.
+    /// Generation of the store's Raft group.
     pub generation: Generation,
-    /// Why it never takes part again, where that is so.
+    /// Set if the store may never participate again, with the reason.
     pub ended: Option<Ended>,
-    /// Whether it knows that its group has taken it out.
+    /// Whether the store records that it was removed from its group.
     pub removed: bool,
-    /// The highest term that it has voted in.
+    /// Highest term voted in.
     pub vote_term: u64,
-    /// Term and index of its last log entry.
+    /// Term and index of the last log entry.
     pub last: (u64, u64),
-    /// The sets of voters, by its last membership: more than one while one is being changed.
+    /// Voter sets of the last membership. More than one during a membership change.
     pub voters: Vec<BTreeSet<u64>>,
-    /// The stores under which it knows the others.
+    /// Known store IDs of the other nodes.
     pub peers: BTreeMap<u64, StoreId>,
-    /// Every node of that membership.
+    /// All nodes of the last membership.
     pub nodes: BTreeMap<u64, Peer>,
-    /// The state after the last entry.
+    /// State after applying the last entry.
     pub state: ControlState,
 }
 
-/// Why a store cannot be used offline.
 #[derive(Debug, thiserror::Error)]
 pub enum OfflineError {
-    /// The store failed.
     #[error(transparent)]
     Store(#[from] Error),
-    /// Its identity.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// It holds nothing.
     #[error("the Raft store is empty: this node has never been a controller")]
     Empty,
-    /// It has joined no group yet.
     #[error("this controller has not joined a group yet: its store holds no agreed state")]
     NoGroup,
-    /// It was retired before, and not for this controller.
+    /// The store was already retired for a different controller.
     #[error(
         "this store was retired for {} already, and a store is retired for one controller only: \
          recover there, or state this node to be lost", .0.as_deref().unwrap_or("nobody by name")
     )]
     RetiredBefore(Option<String>),
-    /// It ended before.
     #[error(
         "generation {0} of the control plane exists: this store never votes or leads again, and its \
          receipt would serve nobody"
     )]
     Superseded(Generation),
-    /// The membership is refused.
+    /// openraft rejected the new membership.
     #[error("the group cannot be written: {0}")]
     Membership(String),
 }
 
-/// Reads all of a store, and checks it as a start of the node would.
+/// Reads a whole store and runs the same checks as node startup.
 pub fn read(engine: &Arc<dyn KvEngine>) -> Result<Contents, OfflineError> {
     let own = Own::load(&**engine)?.ok_or(OfflineError::Empty)?;
     identity::check_level(own.level, Level::KNOWN)?;
@@ -169,14 +161,14 @@ pub fn read(engine: &Arc<dyn KvEngine>) -> Result<Contents, OfflineError> {
     })
 }
 
-/// Whether there is an identity: a store that was ever used.
+/// Returns `true` if the store has an identity, which means that it has been used.
 pub fn is_used(engine: &dyn KvEngine) -> Result<bool, OfflineError> {
     Ok(Own::load(engine)?.is_some())
 }
 
-/// Marks a store: it never votes or leads again, and that serves a recovery on `beneficiary` alone.
-/// Done where it is marked so already; a mark for another is never changed, since the receipt that
-/// was made with it may have been used.
+/// Marks a store so that it never votes or leads again, for a recovery on `beneficiary` only.
+/// Idempotent. A mark for another controller is never changed, because its receipt may have been
+/// used.
 pub fn retire(engine: &dyn KvEngine, beneficiary: &Beneficiary) -> Result<(), OfflineError> {
     let mut own = Own::load(engine)?.ok_or(OfflineError::Empty)?;
     match &own.ended {
@@ -194,26 +186,23 @@ pub fn retire(engine: &dyn KvEngine, beneficiary: &Beneficiary) -> Result<(), Of
     Ok(write(engine, batch)?)
 }
 
-/// The beginning of a generation.
+/// Initial contents of a new generation.
 #[derive(Debug, Clone)]
 pub struct Beginning {
-    /// The one voter.
+    /// The only voter.
     pub node_id: u64,
-    /// Its name and address.
+    /// Name and address of the voter.
     pub peer: Peer,
     /// Name of the control plane.
     pub control_plane: String,
-    /// The identity of the store.
     pub store: StoreId,
-    /// The generation.
     pub generation: Generation,
-    /// Term and index that the state stands for: after all that is known of older generations.
+    /// Term and index of the state. Later than everything known from older generations.
     pub at: (u64, u64),
-    /// The state.
     pub state: ControlState,
 }
 
-/// Makes the store the only voter of a new generation. Whatever it held is replaced.
+/// Makes the store the only voter of a new generation, replacing all its contents.
 pub fn begin(engine: &dyn KvEngine, beginning: &Beginning) -> Result<(), OfflineError> {
     let Beginning { node_id, peer, control_plane, store, generation, at, state } = beginning;
     let (term, index) = *at;
@@ -226,7 +215,7 @@ pub fn begin(engine: &dyn KvEngine, beginning: &Beginning) -> Result<(), Offline
         last_membership: StoredMembership::new(Some(at), membership),
     };
     let mut batch = Batch::new();
-    // Peers, marks, and whatever else was known of the old group.
+    // Delete peer IDs, markers and everything else about the old group.
     for space in [Space::Meta, Space::Log] {
         engine.range(space, &[], None, &mut |raw_key, _| {
             batch.delete(space, raw_key);
@@ -244,7 +233,7 @@ pub fn begin(engine: &dyn KvEngine, beginning: &Beginning) -> Result<(), Offline
     Ok(write(engine, batch)?)
 }
 
-/// Writes with a sync, and waits without a runtime.
+/// Writes with a sync and blocks. Needs no async runtime.
 fn write(engine: &dyn KvEngine, batch: Batch) -> Result<(), Error> {
     let (done, ended) = mpsc::channel();
     engine.submit(batch, true, Box::new(move |result| drop(done.send(result))));

@@ -1,6 +1,5 @@
-//! The parameters of the Raft layer.
-//!
-//! Owns [`Options`] and what they mean to openraft: elections, snapshots and bounds.
+//! Options of the Raft layer and their mapping to openraft's configuration: elections, snapshots
+//! and limits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,41 +12,43 @@ use quorate_domain::mutant::{Mutant, without};
 use crate::commit_floor;
 use crate::types::Peer;
 
-/// Parameters of one controller.
+/// Raft options of one controller.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// This node. It must be one of `members`, and is never reused for another store.
+    /// This node's ID. Must be in `members`, and is never reused for another store.
     pub node_id: u64,
-    /// The initial members, this node included; the same on all of them. Later it is only where
-    /// their addresses are taken from.
+    /// Initial members, including this node; identical on all of them. After the group has formed,
+    /// used only for their addresses.
     pub members: BTreeMap<u64, Peer>,
-    /// Further members that this node has heard of: an empty store has to ask them, too.
+    /// Additional members that this node has learned of. A node with an empty store must query them
+    /// too.
     pub learned: BTreeMap<u64, Peer>,
-    /// Whether this node may found the group. One that joins a group, or knows that there was one
-    /// with others than `members`, must not.
+    /// Whether this node may found the group. Must be false if it joins a group, or knows of an
+    /// earlier group with nodes other than `members`.
     pub may_found: bool,
-    /// Name of the control plane; strangers are refused.
+    /// Name of the control plane. Peers with another name are rejected.
     pub control_plane: String,
-    /// Time between two heartbeats of a leader.
+    /// Interval between the leader's heartbeats.
     pub heartbeat: Duration,
-    /// Least time without a leader until an election.
+    /// Minimum time without a leader before an election.
     pub election_min: Duration,
-    /// Most of it. Also the longest that a leader's own append may take before it steps down.
+    /// Maximum time without a leader before an election. A leader also steps down if its own append
+    /// takes longer.
     pub election_max: Duration,
-    /// A snapshot is made after so many entries.
+    /// Number of entries between snapshots.
     pub snapshot_entries: u64,
-    /// So many entries are kept that a snapshot covers. Generous: openraft has a race between
-    /// purging and applying under heavy writes, and a follower that is behind then needs no
-    /// snapshot.
+    /// Number of entries to retain although a snapshot covers them. Generous, because openraft has
+    /// a race between purging and applying under heavy writes, and so that a lagging follower needs
+    /// no snapshot.
     pub keep_entries: u64,
-    /// Longest serialised command, in bytes.
+    /// Maximum size of a serialized command, in bytes.
     pub command_bytes_max: usize,
-    /// The highest level of features that this version knows.
+    /// Highest feature level that this version supports.
     pub level: Level,
 }
 
 impl Options {
-    /// The default profile for `node_id` among `members`.
+    /// Returns the default options for `node_id` among `members`.
     pub fn new(
         node_id: u64,
         members: BTreeMap<u64, Peer>,
@@ -69,7 +70,7 @@ impl Options {
         }
     }
 
-    /// openraft's configuration. It checks the order of the times.
+    /// Builds openraft's configuration, which validates the ordering of the timeouts.
     pub(super) fn config(&self) -> Result<Arc<Config>, ConfigError> {
         let config = Config {
             cluster_name: self.control_plane.clone(),
@@ -78,11 +79,11 @@ impl Options {
             election_timeout_max: millis(self.election_max) / 2,
             // A rejoining follower must not force a healthy leader out.
             enable_pre_vote: Some(true),
-            // A leader that comes back as leader without an election may have lost an entry that
-            // it had already sent, and would write another one under the same log id.
+            // A leader that resumes without an election may have lost an entry that it had already
+            // sent, and would write a different one under the same log ID.
             enable_leader_restore: Some(without(Mutant::LeaderRestored)),
-            // A follower that was reverted to a snapshot gets the log again. `commit_floor` keeps it
-            // from electing a candidate that lacks what it forgot.
+            // Resend the log to a follower that was reverted to a snapshot. `commit_floor` keeps it
+            // from electing a candidate that lacks the entries it lost.
             allow_log_reversion: Some(
                 !without(Mutant::RevertedNotResent) && !commit_floor::is_testing_durability(),
             ),
@@ -94,8 +95,8 @@ impl Options {
             purge_batch_size: 256,
             backoff: "100ms 200ms ...500ms".to_owned(),
             api_channel_size: Some(4096),
-            // Its bound is no back-pressure: the core itself writes there, and would wait for itself.
-            // What is not used takes no memory.
+            // A bound gives no backpressure here: the core itself sends on this channel and would
+            // deadlock. Unused capacity takes no memory.
             notification_channel_size: None,
             state_machine_channel_size: Some(1024),
             ..Config::default()
@@ -103,14 +104,14 @@ impl Options {
         Ok(Arc::new(config.validate()?))
     }
 
-    /// openraft's shortest timeout, which is also how long a vote may take, its way to the other
-    /// controller's disk included.
+    /// Returns openraft's minimum election timeout, which is also the time limit for a vote,
+    /// including the voter's disk write.
     ///
-    /// openraft lets a follower wait for a leader's lease, which it takes to be the longest timeout,
-    /// and then for a random timeout. With half of `election_max` as the longest one the sum is never
-    /// more than that; only a node that was refused for a shorter log waits twice as long once more.
-    /// The shortest one only has to leave room for the random part, by which candidates miss each
-    /// other. The longer it is, the slower a disk may be that votes.
+    /// An openraft follower waits for the leader's lease, which equals the maximum timeout, and
+    /// then for a random timeout. With half of `election_max` as the maximum, the sum never exceeds
+    /// `election_max`; only a node that was rejected for a shorter log waits twice as long once
+    /// more. The minimum only has to leave enough randomness to avoid split votes. The longer it
+    /// is, the slower a voter's disk may be.
     pub(super) fn vote_max(&self) -> Duration {
         (self.election_max / 2 * 7 / 10).max(self.election_min / 2)
     }
@@ -148,7 +149,7 @@ mod tests {
         let config = options.config().unwrap();
         assert_eq!(config.enable_leader_restore, Some(false));
         assert_eq!(config.enable_pre_vote, Some(true));
-        // A voter has to write first: most of the time that an election takes is for that.
+        // A voter must write to disk first, so most of the election time is reserved for that.
         assert_eq!((config.election_timeout_min, config.election_timeout_max), (350, 500));
         let ms = Duration::from_millis;
         let wrong = Options { election_min: ms(50), election_max: ms(100), ..options };

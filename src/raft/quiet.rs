@@ -1,11 +1,11 @@
-//! A leader that hears no majority goes quiet.
+//! Makes a leader that has lost its quorum go quiet, so that the others can elect a new one.
 //!
-//! Where followers hear the leader and it does not hear them, its heartbeats keep them from
-//! electing another, and nothing is ever committed again. So a leader that had no acknowledgement
-//! by a majority for long alternates between silence, in which the others can elect, and trying
-//! again. openraft has something like it (`quorum_loss_probe_interval`), but that one begins as
-//! soon as the leader's lease ends, so that a loss of little more than a second would cost an
-//! election, and it goes on to replicate, which followers take for heartbeats.
+//! If followers receive the leader's messages but their replies are lost, its heartbeats prevent an
+//! election and nothing is ever committed again. So a leader that has had no majority
+//! acknowledgment for a long time alternates between quiet periods, in which the others can elect,
+//! and retries. openraft's similar `quorum_loss_probe_interval` is not used: it starts as soon as
+//! the leader's lease expires, so an outage of little more than a second would cost an election,
+//! and it continues to replicate, which followers take for heartbeats.
 
 use std::time::Duration;
 
@@ -17,28 +17,27 @@ use crate::fitness;
 use crate::role::{self, Role, own_leadership};
 use crate::service::Core;
 
-/// When a leader is quiet, counted from the last acknowledgement by a majority.
+/// Schedule of quiet periods, measured from the last majority acknowledgment.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Times {
-    /// How often it is looked at.
     pub(super) every: Duration,
-    /// Silence begins after this.
+    /// Delay before the first quiet period.
     pub(super) after: Duration,
-    /// Length of a silence: an election fits in.
+    /// Length of a quiet period; long enough for an election.
     pub(super) silent: Duration,
-    /// Length of the attempts between.
+    /// Length of the retry period between quiet periods.
     pub(super) loud: Duration,
 }
 
-/// Watches until the core ends, while this node leads. While the node is quiet, nothing that followers could
-/// take for a heartbeat may be sent.
+/// Maintains the `quiet` flag while this node is the leader, until the core terminates. While the
+/// flag is set, nothing may be sent that followers could take for a heartbeat.
 pub(super) async fn watch<RT: AsyncRuntime>(
     core: Core<RT>,
     mut role: watch::Receiver<Role>,
     fitness: fitness::Shared,
     times: Times,
 ) {
-    // The term that this node leads, and since when it is known.
+    // The term that this node leads, and when that was first observed.
     let mut leads: Option<(u64, RT::Instant)> = None;
     loop {
         if leads.is_none() && role::until_leader(&mut role).await.is_err() {
@@ -56,7 +55,7 @@ pub(super) async fn watch<RT: AsyncRuntime>(
             if term != leads.map(|(term, _)| term) {
                 leads = term.map(|term| (term, now));
             }
-            // A single voter is its own majority and has no acknowledgements.
+            // A single voter is its own majority and receives no acknowledgments.
             let alone = m.membership_config.voter_ids().count() < 2;
             leads.filter(|_| !alone).is_some_and(|(_, since)| {
                 let heard = m.last_quorum_acked.as_deref().copied().unwrap_or(since).max(since);

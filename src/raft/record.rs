@@ -1,7 +1,7 @@
-//! Records: how a value lies in the database.
+//! Checksummed encoding of values in the Raft store.
 //!
-//! Owns the checksum of every value. It covers the key as well, so that a value under a wrong key
-//! is noticed, and it is ours, so that damage is noticed also where the database tolerates it.
+//! The checksum also covers the key, which detects a value stored under the wrong key. It is
+//! independent of the database's checksums, so it detects corruption that the database tolerates.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -16,7 +16,7 @@ fn checksum(space: Space, key: &[u8], value: &[u8]) -> u32 {
     crc32c::crc32c_append(crc, value)
 }
 
-/// Names a place for an error.
+/// Describes a key for an error message.
 fn place(space: Space, key: &[u8]) -> String {
     match (space, <[u8; 8]>::try_from(key)) {
         (Space::Log, Ok(index)) => format!("log entry {}", u64::from_be_bytes(index)),
@@ -24,7 +24,7 @@ fn place(space: Space, key: &[u8]) -> String {
     }
 }
 
-/// `value` with its checksum before it.
+/// Returns `value` prefixed with its checksum.
 pub fn seal(space: Space, key: &[u8], value: &[u8]) -> Vec<u8> {
     let mut raw = Vec::with_capacity(CHECKSUM_BYTES + value.len());
     raw.extend_from_slice(&checksum(space, key, value).to_le_bytes());
@@ -32,7 +32,7 @@ pub fn seal(space: Space, key: &[u8], value: &[u8]) -> Vec<u8> {
     raw
 }
 
-/// The value of what [`seal`] made. [`Error::Corrupt`] where the checksum does not match.
+/// Verifies and strips the checksum added by [`seal`]. Returns [`Error::Corrupt`] on a mismatch.
 pub fn unseal<'a>(space: Space, key: &[u8], raw: &'a [u8]) -> Result<&'a [u8], Error> {
     let corrupt =
         |reason: &str| Error::Corrupt { what: place(space, key), reason: reason.to_owned() };
@@ -44,12 +44,12 @@ pub fn unseal<'a>(space: Space, key: &[u8], raw: &'a [u8]) -> Result<&'a [u8], E
     Ok(value)
 }
 
-/// Serialises `value` as JSON.
+/// Serializes `value` as JSON.
 pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, Error> {
     serde_json::to_vec(value).map_err(|e| Error::Io(format!("a value cannot be serialised: {e}")))
 }
 
-/// Reads a sealed JSON value.
+/// Verifies and deserializes a checksummed JSON value.
 pub fn decode<T: DeserializeOwned>(space: Space, key: &[u8], raw: &[u8]) -> Result<T, Error> {
     serde_json::from_slice(unseal(space, key, raw)?).map_err(|e| Error::Corrupt {
         what: place(space, key),
@@ -57,7 +57,7 @@ pub fn decode<T: DeserializeOwned>(space: Space, key: &[u8], raw: &[u8]) -> Resu
     })
 }
 
-/// Adds a sealed JSON value to `batch`.
+/// Adds a checksummed JSON value to `batch`.
 pub fn put<T: Serialize>(
     batch: &mut Batch,
     space: Space,
@@ -68,7 +68,7 @@ pub fn put<T: Serialize>(
     Ok(())
 }
 
-/// Reads a sealed JSON value from `engine`.
+/// Reads a checksummed JSON value from `engine`.
 pub fn get<T: DeserializeOwned>(
     engine: &dyn KvEngine,
     space: Space,

@@ -1,10 +1,10 @@
-//! A node that was removed, and has to find out.
+//! Detects that this node was removed from the Raft group.
 //!
-//! The leader sends nothing to a node that it has taken out, so the node itself may never hear that
-//! it is out: it has the old membership, and waits. Where nobody leads it for long, it asks the
-//! nodes that it knows. One that has agreed on the membership without it says so, which is kept in
-//! the store: the node takes no part any more, now or after a restart. That it does not know yet
-//! harms nothing, since nobody whose membership is the new one counts its vote.
+//! The leader sends nothing to a removed node, which may therefore keep the old membership and wait
+//! forever. After a long time without a leader, the node queries the peers it knows. If one has
+//! committed a membership without it, the removal is recorded in the store and the node no longer
+//! participates, even after a restart. The delay is harmless, because no node with the new
+//! membership counts its vote.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,17 +27,16 @@ use crate::wire::{Hello, HelloReply, Method, Transport};
 const REMOVED: &[u8] = b"removed";
 const ASK_DEADLINE: Duration = Duration::from_secs(1);
 
-/// Asks all other members of the group who they are, and one more node where one is given, and gives
-/// what they answered.
+/// Sends a hello to all other members, and optionally to one more node, and returns the replies.
 pub(super) type Greeter =
     Arc<dyn Fn(Option<(u64, Peer)>) -> BoxFuture<'static, BTreeMap<u64, HelloReply>> + Send + Sync>;
 
-/// Whether the store says that its node was removed.
+/// Checks whether the store records that its node was removed.
 pub(super) fn is_marked(engine: &dyn KvEngine) -> Result<bool, Error> {
     Ok(record::get::<bool>(engine, Space::Meta, REMOVED)?.unwrap_or(false))
 }
 
-/// Asks these nodes at once; who does not answer in time is left out.
+/// Sends a hello to `members` concurrently. Nodes that do not reply in time are omitted.
 pub(super) async fn ask_all<RT: AsyncRuntime, T: Transport>(
     caller: &Caller<T>,
     members: &BTreeMap<u64, Peer>,
@@ -51,7 +50,7 @@ pub(super) async fn ask_all<RT: AsyncRuntime, T: Transport>(
     join_all(asked).await.into_iter().flatten().collect()
 }
 
-/// A greeter of the members of `core`'s group and of `configured`.
+/// Returns a hello broadcaster for the members of `core`'s group and those in `configured`.
 pub(super) fn greeter<RT: AsyncRuntime, T: Transport>(
     core: &Core<RT>,
     caller: Arc<Caller<T>>,
@@ -75,7 +74,7 @@ pub(super) fn greeter<RT: AsyncRuntime, T: Transport>(
     })
 }
 
-/// Watches until the node is told that it was removed, or the core ends.
+/// Runs until a peer reports that this node was removed, or the core terminates.
 pub(super) async fn watch<RT: AsyncRuntime>(
     core: Core<RT>,
     service: Service<RT>,
@@ -121,7 +120,7 @@ pub(super) async fn watch<RT: AsyncRuntime>(
             Err(e) => Err(e),
         };
         if let Err(error) = written {
-            // It is asked again at the next start.
+            // The peers are queried again at the next start.
             tracing::warn!(%error, "that this node was removed is not kept in its store");
         }
         publish.send_replace(true);

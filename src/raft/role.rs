@@ -1,6 +1,4 @@
-//! Who leads.
-//!
-//! Owns [`Role`] and the task that derives it from openraft's metrics.
+//! This node's Raft [`Role`], and the task that derives it from openraft's metrics.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -19,22 +17,21 @@ use crate::generation::Standing;
 use crate::service::Core;
 use crate::types::{Peer, TypeConfig};
 
-/// What this node is in the Raft group, as far as it knows. A leader that is cut off does not know
-/// that it is deposed: only a read barrier proves a leadership.
+/// This node's view of its role in the Raft group. A partitioned leader does not know that it was
+/// deposed: only a read barrier proves leadership.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Role {
-    /// The leader that this node knows, perhaps itself.
+    /// The leader known to this node, possibly itself.
     pub leader: Option<Leader>,
-    /// This node leads.
     pub is_leader: bool,
-    /// This node leads and an entry of its own leadership is committed.
+    /// This node is the leader and has committed an entry in its own term.
     pub established: bool,
     /// The Raft term. Never a fencing token.
     pub term: u64,
-    /// When this node noticed that it leads, or where it does not lead when that began. Never
-    /// earlier than the election itself.
+    /// When this node noticed that it gained or lost leadership. Never earlier than the election
+    /// itself.
     pub since: BootTime,
-    /// Why the Raft core ended, once it has.
+    /// Why the Raft core terminated, if it has.
     pub ended: Option<FatalReason>,
 }
 
@@ -46,19 +43,19 @@ pub(super) fn fatal_reason<RT: AsyncRuntime>(e: &Fatal<TypeConfig<RT>>) -> Fatal
     }
 }
 
-/// The role before anything is known.
+/// Returns the role at startup.
 pub(super) fn initial(now: BootTime) -> Role {
     let (leader, is_leader, established) = (None, false, false);
     Role { leader, is_leader, established, term: 0, since: now, ended: None }
 }
 
-/// The term that this node leads by the metrics.
+/// Returns the term if the metrics show this node as the leader.
 pub(super) fn own_leadership<RT: AsyncRuntime>(m: &RaftMetrics<TypeConfig<RT>>) -> Option<u64> {
     (m.running_state.is_ok() && m.state.is_leader()).then_some(m.vote.leader_id.term)
 }
 
-/// Returns once this node leads, or its core has ended: whoever watches over a leader has nothing to look at
-/// before.
+/// Waits until this node is the leader or its core has terminated. Lets leader-only monitors stay
+/// idle until then.
 pub(super) async fn until_leader(role: &mut watch::Receiver<Role>) -> Result<(), watch::Closed> {
     role.wait_for(|role| role.is_leader || role.ended.is_some()).await.map(drop)
 }
@@ -84,7 +81,7 @@ fn derive<RT: AsyncRuntime>(
     }
 }
 
-/// Follows the metrics until the core ends, or `hangs`.
+/// Publishes the role from the metrics until the core terminates or `hangs` is set.
 pub(super) async fn follow<RT: AsyncRuntime>(
     core: Core<RT>,
     members: BTreeMap<u64, Peer>,
@@ -107,14 +104,15 @@ pub(super) async fn follow<RT: AsyncRuntime>(
             derive(&m, &members, since)
         };
         if role.ended.is_some() && standing.superseded().is_some() {
-            // Told below, with its reason.
+            // Published below, with the reason.
             break;
         }
         if publish.get() != role {
             publish.send_replace(role);
         }
         let hung = pin!(async {
-            // Nobody asks any more once the core has ended, which the metrics tell.
+            // The liveness task drops its sender when the core terminates, which the metrics
+            // report.
             if hangs.wait_for(|hangs| *hangs).await.is_err() {
                 std::future::pending::<()>().await;
             }
@@ -135,7 +133,7 @@ pub(super) async fn follow<RT: AsyncRuntime>(
         last.ended = Some(FatalReason::Superseded { own: standing.own(), by });
     }
     if last.ended.is_none() {
-        // The core vanished without a word.
+        // The core disappeared without reporting an error.
         last.ended = Some(FatalReason::Panicked);
     }
     if last.is_leader {

@@ -1,7 +1,7 @@
-//! The server side of Raft's RPCs.
+//! Server side of the Raft RPCs.
 //!
-//! Owns who is heard and who is refused, and the pieces of snapshots on their way in. It is made
-//! before the Raft core runs, because controllers that form a group greet each other first.
+//! Decides which peers are accepted and reassembles incoming snapshots. The service is created
+//! before the Raft core runs, because controllers exchange hellos before they form a group.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -26,14 +26,14 @@ use crate::wire::{
     self, Chunk, ChunkReply, Hello, HelloReply, Message, Method, Refusal, SNAPSHOT_BYTES_MAX,
 };
 
-/// The Raft node of this crate.
+/// This crate's openraft node.
 pub(super) type Core<RT> = Raft<TypeConfig<RT>, StateMachine>;
 type Reply = Result<Vec<u8>, Refusal>;
 type SnapshotReply<RT> = ChunkReply<SnapshotResponse<TypeConfig<RT>>>;
 
-/// Nothing is served longer than this; the caller has given up long before.
+/// Time limit for serving a request. The caller has timed out long before.
 const SERVE_MAX: Duration = Duration::from_secs(30);
-/// How long the disk may take for a write where a peer asks for it: a vote has about as long.
+/// Timeout of a disk probe that a peer requests; about the same as for a vote.
 const WRITE_MAX: Duration = Duration::from_millis(300);
 
 struct Incoming {
@@ -48,15 +48,15 @@ struct Inner<RT: AsyncRuntime> {
     log: LogStore<RT>,
     floor: CommitFloor,
     core: OnceLock<Core<RT>>,
-    /// The state that is applied here, once the core runs.
+    /// The locally applied state, once the core runs.
     applied: OnceLock<watch::Receiver<Arc<Applied>>>,
-    /// When a leader was heard of last.
+    /// When the last message from a leader arrived.
     heard: Mutex<Option<RT::Instant>>,
-    /// One snapshot on its way in for each peer.
+    /// Partially received snapshots, at most one per peer.
     incoming: Mutex<BTreeMap<u64, Incoming>>,
 }
 
-/// Answers the requests of peers. Clones are handles of one service.
+/// Serves the RPCs of peers. Clones share one service.
 pub struct Service<RT: AsyncRuntime>(Arc<Inner<RT>>);
 
 impl<RT: AsyncRuntime> Clone for Service<RT> {
@@ -88,7 +88,7 @@ impl<RT: AsyncRuntime> Service<RT> {
         }))
     }
 
-    /// Whether a leader was heard of within this time.
+    /// Checks whether a message from a leader arrived within `time`.
     pub(super) fn heard_within(&self, time: Duration) -> bool {
         let heard = *self.0.heard.lock().unwrap_or_else(PoisonError::into_inner);
         heard.is_some_and(|at| RT::Instant::now().saturating_duration_since(at) <= time)
@@ -99,25 +99,25 @@ impl<RT: AsyncRuntime> Service<RT> {
         *self.0.heard.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
     }
 
-    /// Whether the group has agreed, here as well, that this node is out.
+    /// Checks whether the locally applied state shows `node` as removed.
     fn is_gone(&self, node: u64) -> bool {
         let applied = self.0.applied.get();
         applied.is_some_and(|applied| applied.get().state.nodes.is_gone(node))
     }
 
-    /// Who the members are and who was removed, by what is applied here.
+    /// Returns the members and removed nodes in the locally applied state.
     fn nodes(&self) -> Nodes {
         self.0.applied.get().map(|applied| applied.get().state.nodes.clone()).unwrap_or_default()
     }
 
-    /// From now on Raft's requests are served too.
+    /// Starts serving Raft requests in addition to hellos.
     pub(super) fn serve_core(&self, core: Core<RT>, applied: watch::Receiver<Arc<Applied>>) {
-        // Set once by the one start of this node.
+        // Set only once, at startup.
         let _ = self.0.applied.set(applied);
         let _ = self.0.core.set(core);
     }
 
-    /// Answers one request. The answer is always a message; a refusal is inside it.
+    /// Handles one request. Always returns a message; a rejection is encoded in it.
     pub async fn handle(&self, method: Method, request: &[u8]) -> Vec<u8> {
         let (caller, reply) = match wire::decode(request) {
             Ok(message) => {
@@ -145,7 +145,8 @@ impl<RT: AsyncRuntime> Service<RT> {
         if header.to != own.node_id {
             return Err(Refusal::WrongNode { node: own.node_id });
         }
-        // Who greets may have joined no group yet; whoever else says none is of the first.
+        // A hello may come from a node that has not joined a group. In any other request, no
+        // generation means the first.
         if method != Method::Hello || header.generation != Generation::NONE {
             own.standing.check(header.generation.or_first())?;
         }
@@ -226,8 +227,8 @@ impl<RT: AsyncRuntime> Service<RT> {
         Err(Refusal::NotReady("a later term has committed entries".to_owned()))
     }
 
-    /// Refuses a candidate that lacks a committed entry. If the own log has the entry the core does
-    /// that, and its reply tells the candidate more.
+    /// Rejects a candidate that lacks a committed entry. If the local log has that entry, the core
+    /// rejects the candidate instead, with a more informative reply.
     fn admit_candidate(
         &self,
         core: &Core<RT>,

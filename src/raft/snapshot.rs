@@ -1,8 +1,8 @@
-//! The snapshot: the state of the control plane on disk, and on its way to a peer.
+//! Format and storage of the Raft snapshot of the control plane state.
 //!
-//! Owns its format and the rule that a newer one is never replaced by an older one: a snapshot
-//! that is being built while a newer one arrives from the leader comes too late, and the log
-//! before the newer one may already be gone.
+//! An older snapshot never replaces a newer one. That could happen if a newer snapshot arrives from
+//! the leader while a local one is being built, and the log before the newer one may already be
+//! purged.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -19,52 +19,49 @@ use crate::types::{Snapshot, SnapshotMeta};
 
 const KEY: &[u8] = b"snapshot";
 
-/// Stands before a state whose level is not the first. Versions from before there were levels read a
-/// state without what they do not know, and would go on with half of it. They take this line for the
-/// state, refuse it, and say what it says. Later versions may say something else: it is a JSON string
-/// in a line of its own.
+/// Header line of a state above the first feature level. Versions that predate feature levels would
+/// ignore unknown fields and continue with a partial state. They parse this line as the state,
+/// fail, and show its text in the error. Later versions may change the text: any JSON string on its
+/// own line is accepted.
 const HEAD: &str = "\"the control plane uses features that this version of hanode does not know: \
                     install the version that runs on the other nodes\"\n";
 
-/// What is read of a state before the rest, which may be of a later version.
+/// The part of a state that is parsed first, because the rest may be from a later version.
 #[derive(Deserialize)]
 struct Leveled {
     #[serde(default)]
     level: Level,
 }
 
-/// Serialises a state.
 pub(super) fn encode_state(state: &ControlState) -> Result<Vec<u8>, Error> {
     let text = record::encode(state)?;
     Ok(if state.level.is_first() { text } else { [HEAD.as_bytes(), &text].concat() })
 }
 
-/// The JSON of a serialised state.
+/// Returns the JSON of a serialized state, without the header line.
 fn text(data: &[u8]) -> &[u8] {
     let head = data.iter().position(|b| *b == b'\n').filter(|_| data.starts_with(b"\""));
     head.map_or(data, |end| &data[end + 1..])
 }
 
-/// The level of a serialised state. It can be read where the state cannot.
+/// Returns the feature level of a serialized state, even if the rest cannot be parsed.
 pub(super) fn level_of(data: &[u8]) -> Result<Level, serde_json::Error> {
     Ok(serde_json::from_slice::<Leveled>(text(data))?.level)
 }
 
-/// Reads a serialised state.
 pub(super) fn decode_state(data: &[u8]) -> Result<ControlState, serde_json::Error> {
     serde_json::from_slice(text(data))
 }
 
-/// The place of the one snapshot. Clones share it.
+/// Stores the single current snapshot. Clones share it.
 #[derive(Clone)]
 pub struct SnapshotStore {
     engine: Arc<dyn KvEngine>,
-    /// One more than the index that the newest submitted snapshot covers.
+    /// Index of the first entry that the newest submitted snapshot does not cover.
     newest: Arc<Mutex<u64>>,
 }
 
 impl SnapshotStore {
-    /// The place on `engine`.
     pub fn open(engine: Arc<dyn KvEngine>) -> Result<Self, Error> {
         let store = Self { engine, newest: Arc::default() };
         let covered = store.load()?.map_or(0, |s| next(s.meta.last_log_id));
@@ -72,12 +69,11 @@ impl SnapshotStore {
         Ok(store)
     }
 
-    /// One more than the index up to which the newest snapshot covers the log.
+    /// Returns the index of the first entry that the newest snapshot does not cover.
     pub fn covered(&self) -> u64 {
         *self.newest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The stored snapshot.
     pub fn load(&self) -> Result<Option<Snapshot>, Error> {
         let Some(raw) = self.engine.get(Space::State, KEY)? else { return Ok(None) };
         let bytes = record::unseal(Space::State, KEY, &raw)?;
@@ -88,7 +84,7 @@ impl SnapshotStore {
         Ok(Some(Snapshot { meta, snapshot: data.to_vec() }))
     }
 
-    /// Stores a snapshot and waits until it is on disk. Does nothing where a newer one is stored.
+    /// Stores a snapshot and waits until it is durable. Does nothing if a newer one is stored.
     pub async fn save<RT: AsyncRuntime>(
         &self,
         meta: &SnapshotMeta,
@@ -102,20 +98,20 @@ impl SnapshotStore {
                 return Ok(());
             }
             *newest = next(meta.last_log_id);
-            // Submitted under the lock: the order of submission is the order on disk.
+            // Submit under the lock, because submission order is the order on disk.
             submit_synced::<RT>(&*self.engine, batch)
         };
         done.await.unwrap_or(Err(Error::Closed))
     }
 }
 
-/// Adds a snapshot to `batch`, in place of whatever is stored.
+/// Adds a snapshot to `batch`, replacing the stored one.
 pub(super) fn put(batch: &mut Batch, meta: &SnapshotMeta, data: &[u8]) -> Result<(), Error> {
     batch.put(Space::State, KEY, record::seal(Space::State, KEY, &join(meta, data)?));
     Ok(())
 }
 
-/// Length of the description, description, state.
+/// Encodes the metadata length, the metadata and the state, in this order.
 fn join(meta: &SnapshotMeta, data: &[u8]) -> Result<Vec<u8>, Error> {
     let meta = record::encode(meta)?;
     let length = u32::try_from(meta.len()).map_err(|e| Error::Io(e.to_string()))?;
@@ -142,7 +138,7 @@ mod tests {
         assert_eq!(serde_json::from_slice::<ControlState>(&first).unwrap(), state);
         state.level = Level::SECOND;
         let second = encode_state(&state).unwrap();
-        // As versions from before there were levels read it.
+        // Parse it like a version that predates feature levels.
         let refused = serde_json::from_slice::<ControlState>(&second).unwrap_err().to_string();
         assert!(refused.contains("install the version that runs on the other nodes"), "{refused}");
         for data in [first, second] {

@@ -1,8 +1,8 @@
-//! The start of a Raft node.
+//! Startup of a Raft node.
 //!
-//! Owns the order: store, identity, service (so that peers which also start can greet), place in
-//! the group, core, tasks. Two steps, because the service has to be reachable before the second
-//! can end.
+//! The order is: store, identity, RPC service (so that peers that are also starting can send
+//! hellos), group formation, core, background tasks. Startup has two steps, because the service
+//! must be reachable before the second can complete.
 
 use std::sync::{Arc, Mutex};
 
@@ -30,10 +30,12 @@ use crate::watchdog::{self, Times};
 use crate::wire::{Hello, StoreId, Transport};
 use crate::{liveness, quiet, removal, unwritten};
 
-/// Who has missed so many heartbeats is handed nothing: one may get lost, or be answered late.
+/// A peer that has missed this many heartbeats is not offered the leadership. A single one may be
+/// lost or late.
 const HEARD_HEARTBEATS: u32 = 4;
 
-/// A node whose store is open and whose service answers, but which takes no part yet.
+/// A node whose store is open and whose service responds, but which does not participate in Raft
+/// yet.
 pub struct Starting<RT: AsyncRuntime, T> {
     options: Options,
     config: Arc<Config>,
@@ -47,7 +49,7 @@ pub struct Starting<RT: AsyncRuntime, T> {
     identity: Arc<Keeper>,
 }
 
-/// Opens the store of a node and makes its service. Serve the service, then call
+/// Opens a node's store and creates its RPC service. Serve the service, then call
 /// [`Starting::start`].
 pub async fn open<RT: AsyncRuntime, T: Transport>(
     options: Options,
@@ -64,11 +66,12 @@ pub async fn open<RT: AsyncRuntime, T: Transport>(
     if removal::is_marked(&*engine)? {
         return Err(StartError::Removed(node_id));
     }
-    // Before the log is read, which a version that is too old may not understand.
+    // Check the feature level before reading the log, which an older version may not understand.
     let keeper = Arc::new(Keeper::open(engine.clone(), level)?);
     let log = LogStore::open(engine.clone())?;
     log.check_vote()?;
-    // On disk before anything is answered. One that is empty joins a group in [`Starting::start`].
+    // Persist the generation before serving any request. An empty store gets it in
+    // [`Starting::start`].
     if !log.is_empty() && keeper.generation() == Generation::NONE {
         keeper.join::<RT>(Generation::FIRST).await?;
     }
@@ -85,14 +88,14 @@ pub async fn open<RT: AsyncRuntime, T: Transport>(
 }
 
 impl<RT: AsyncRuntime, T: Transport> Starting<RT, T> {
-    /// Answers the peers, now and after the start.
+    /// Returns the service that handles peer RPCs during and after startup.
     pub fn service(&self) -> Service<RT> {
         self.service.clone()
     }
 
-    /// Takes part. With an empty store it first waits for the other controllers, without a
-    /// deadline: drop the future to give up. [`StartError::Formation`] where the group refuses
-    /// this node.
+    /// Starts participating in Raft. With an empty store, first waits for the other controllers
+    /// without a timeout; drop the future to cancel. Returns [`StartError::Formation`] if the group
+    /// rejects this node.
     pub async fn start(self) -> Result<Handle<RT>, StartError> {
         let Self { options, config, engine, clock, caller, log, store, service, .. } = self;
         let (standing, identity) = (self.standing, self.identity);
@@ -102,7 +105,7 @@ impl<RT: AsyncRuntime, T: Transport> Starting<RT, T> {
             let (verdict, generation) =
                 formation::settle::<RT, T>(&caller, &store, &options).await?;
             found = verdict == Verdict::Found;
-            // On disk before anything of it counts.
+            // Persist the generation before it takes effect.
             identity.join::<RT>(generation).await?;
             standing.settle(generation);
             tracing::info!(node_id, found, "this controller's store is empty, taking part now");
@@ -125,15 +128,15 @@ impl<RT: AsyncRuntime, T: Transport> Starting<RT, T> {
         service.serve_core(core.clone(), applied.clone());
         if found {
             match core.initialize(members.clone()).await {
-                // Another founder was faster and already asked for a vote: the same first entry
-                // comes from it.
+                // Another founder was faster and has already requested a vote. It will send the
+                // same first entry.
                 Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
                 Err(RaftError::APIError(e)) => return Err(StartError::Options(e.to_string())),
                 Err(RaftError::Fatal(e)) => return Err(StartError::Fatal(fatal_reason(&e))),
             }
         }
         let (publish, role) = watch::channel(role::initial(clock.now()));
-        // Dropping a handle detaches its task; all end with the core.
+        // Dropping a handle detaches its task. All tasks exit with the core.
         let (hangs, hung) = watch::channel(false);
         drop(RT::spawn(liveness::watch(core.clone(), hangs)));
         let following =
@@ -144,7 +147,7 @@ impl<RT: AsyncRuntime, T: Transport> Starting<RT, T> {
         drop(RT::spawn(ending));
         let monitor = log.monitor();
         let (every, longest) = (options.heartbeat, options.election_max);
-        // A follower waits for the end of the leader's lease and then for its own timeout.
+        // A follower waits for the leader's lease to expire and then for its own election timeout.
         let times = quiet::Times { every, after: 2 * longest, silent: 3 * longest, loud: longest };
         drop(RT::spawn(quiet::watch(core.clone(), role.clone(), fitness.clone(), times)));
         let times = Times { every, append_max: longest, vote_max: options.vote_max() };

@@ -1,11 +1,11 @@
-//! The state machine: thin.
+//! The Raft state machine, a thin wrapper around `domain::apply`.
 //!
-//! Owns the state in memory, its publication and its snapshots. What a command means is the
-//! domain's: this file decodes, calls `domain::apply`, and publishes.
+//! Holds the state in memory, publishes it and builds snapshots. The meaning of commands is defined
+//! in `domain`.
 //!
-//! The state is not written to disk for each entry. The log is durable, the committed position is
-//! stored with it, and the log is never purged beyond the last snapshot: a restart loads the
-//! snapshot and applies the log after it again. `apply` is pure, so this gives the same state.
+//! The state is not written to disk for each entry. The log is durable, the commit index is stored
+//! with it, and the log is never purged beyond the last snapshot. A restart loads the snapshot and
+//! reapplies the log after it, which gives the same state because `apply` is pure.
 
 use std::io;
 use std::sync::Arc;
@@ -27,34 +27,32 @@ use crate::types::{
     Entry, LogId, Peer, Proposal, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
 };
 
-/// Publish at least once in so many entries, so that a long catch-up is seen to progress.
+/// Maximum number of entries applied between publications, so that a long catch-up shows progress.
 const PUBLISH_ENTRIES_MAX: usize = 64;
 
-/// The state after an entry.
+/// The state as of an applied entry.
 #[derive(Debug, Clone, Default)]
 pub struct Applied {
-    /// The state.
     pub state: Arc<ControlState>,
-    /// Index of the entry that was applied last; zero also before the first.
+    /// Index of the last applied entry; also 0 before the first.
     pub index: u64,
     /// Raft term of that entry. Never a fencing token.
     pub term: u64,
 }
 
-/// The state machine.
 pub struct StateMachine {
     state: Arc<ControlState>,
     last_applied: Option<LogId>,
     membership: StoredMembership,
     snapshots: SnapshotStore,
-    /// Holds the level of the store.
+    /// Persists the feature level of the store.
     identity: Option<Arc<Keeper>>,
     publish: watch::Sender<Arc<Applied>>,
 }
 
 impl StateMachine {
-    /// An empty one over `engine`. openraft installs the stored snapshot and applies the committed
-    /// log after it before it does anything else.
+    /// Creates an empty state machine on `engine`. Before anything else, openraft installs the
+    /// stored snapshot and applies the committed log after it.
     pub fn open(engine: Arc<dyn KvEngine>) -> Result<(Self, watch::Receiver<Arc<Applied>>), Error> {
         let (publish, applied) = watch::channel(Arc::default());
         let machine = Self {
@@ -68,12 +66,12 @@ impl StateMachine {
         Ok((machine, applied))
     }
 
-    /// The same over a store with this identity, which is to say of which level the state is.
+    /// Attaches the store identity, in which the feature level of the state is recorded.
     pub(super) fn of(self, identity: Arc<Keeper>) -> Self {
         Self { identity: Some(identity), ..self }
     }
 
-    /// The store is said to be of this level before there is a state of it.
+    /// Records a feature level in the store. Must happen before a state of that level exists.
     async fn enter<RT: AsyncRuntime>(&self, level: Level) -> Result<(), io::Error> {
         match &self.identity {
             Some(identity) => identity.enter::<RT>(level).await.map_err(io::Error::other),
@@ -81,8 +79,8 @@ impl StateMachine {
         }
     }
 
-    /// Checks that the stored snapshot has all that is gone from `log`. Without it openraft would
-    /// begin with an empty state.
+    /// Checks that the stored snapshot covers all entries purged from `log`. Otherwise openraft
+    /// would start with an empty state.
     pub fn check_reaches<RT: AsyncRuntime>(&self, log: &LogStore<RT>) -> Result<(), Error> {
         let (covered, begins) = (self.snapshots.covered(), next(log.purged()));
         if covered >= begins {
@@ -98,7 +96,7 @@ impl StateMachine {
         match entry.payload {
             EntryPayload::Blank => Reply::default(),
             EntryPayload::Normal(proposal) => {
-                // Copies the state once after each publication, not once an entry.
+                // Copies the state once per publication, not once per entry.
                 let position = Position { term: leader_id.term, index };
                 proposal.apply(Arc::make_mut(&mut self.state), position)
             }
@@ -110,7 +108,7 @@ impl StateMachine {
         }
     }
 
-    /// Publishes the state, then answers: who reads after the answer finds its own write.
+    /// Publishes the state before replying, so that a client reads its own write.
     fn publish<RT: AsyncRuntime>(
         &mut self,
         answers: &mut Vec<(ApplyResponder<TypeConfig<RT>>, Reply)>,
@@ -193,12 +191,13 @@ impl<RT: AsyncRuntime> RaftStateMachine<TypeConfig<RT>> for StateMachine {
         snapshot: Vec<u8>,
     ) -> Result<(), io::Error> {
         let invalid = |e| io::Error::new(io::ErrorKind::InvalidData, e);
-        // Before the state: one of a level that is not known here may not be understood.
+        // Check the level first: a state of an unknown level may not be parsable.
         self.enter::<RT>(level_of(&snapshot).map_err(invalid)?).await?;
         let mut state = decode_state(&snapshot).map_err(invalid)?;
         self.snapshots.save::<RT>(meta, &snapshot).await?;
         if state.nodes.members.is_empty() {
-            // It is of a version that did not keep them; every node takes the same from it.
+            // The snapshot is from a version that did not store the nodes. Every node derives the
+            // same ones from its membership.
             note_membership(&mut state, meta.last_membership.membership());
         }
         self.state = Arc::new(state);
@@ -213,7 +212,7 @@ impl<RT: AsyncRuntime> RaftStateMachine<TypeConfig<RT>> for StateMachine {
     }
 }
 
-/// Serialises and stores the state as it was when this was made.
+/// Serializes and stores the state as of the builder's creation.
 pub struct SnapshotBuilder<RT> {
     state: Arc<ControlState>,
     meta: SnapshotMeta,
@@ -260,7 +259,7 @@ mod tests {
         let voters: Vec<_> = state.nodes.voters().map(|(id, n)| (*id, n.name.as_str())).collect();
         assert_eq!(voters, [(1, "n1"), (2, "n2"), (3, "n3")]);
         assert_eq!((state.nodes.members.len(), state.nodes.next_id), (4, 5));
-        // What is kept already stays as it is.
+        // Nodes that are already in the state are not overwritten.
         let mut kept = (*state).clone();
         kept.nodes.members.remove(&4);
         let data = serde_json::to_vec(&kept).unwrap();

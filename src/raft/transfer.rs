@@ -1,8 +1,8 @@
-//! Handing the leadership over.
+//! Raft leadership transfer.
 //!
-//! From the moment on at which it is begun, openraft sends no heartbeats and accepts nothing, and it
-//! does not take that back where the target never becomes leader: nobody hears this leader any more,
-//! and an election follows. So it is begun only towards a controller that has answered a moment ago.
+//! Once a transfer starts, openraft sends no heartbeats and accepts no proposals. It does not
+//! resume if the target never becomes leader, so an election follows. A transfer is therefore
+//! started only to a controller that responded very recently.
 
 use std::time::Duration;
 
@@ -16,8 +16,8 @@ use crate::types::Peer;
 const CATCH_UP_POLL: Duration = Duration::from_millis(10);
 
 impl<RT: AsyncRuntime> Handle<RT> {
-    /// Voters that could take the leadership over now: they have answered a moment ago and lack at
-    /// most `lag_max` entries. Those that lack least come first. Of a leader.
+    /// Returns the voters that could take over now, least lag first: they responded very recently
+    /// and lag by at most `lag_max` entries. Meaningful only on the leader.
     pub fn successors(&self, lag_max: u64) -> Vec<(u64, Peer)> {
         let metrics = self.metrics();
         let lag = metrics.lag_entries.iter();
@@ -34,8 +34,8 @@ impl<RT: AsyncRuntime> Handle<RT> {
             && metrics.contacts.get(&id).is_some_and(|since| *since <= self.0.heard_max)
     }
 
-    /// Hands the leadership to `to`, which must answer and be up to date: else nothing is changed.
-    /// While it moves, nothing is accepted; where the target fails, an election follows.
+    /// Transfers the leadership to `to`. Changes nothing unless `to` is responsive and up to date.
+    /// No proposals are accepted during the transfer. If the target fails, an election follows.
     pub async fn transfer_leadership(
         &self,
         to: u64,

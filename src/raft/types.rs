@@ -1,7 +1,5 @@
-//! The types that openraft is used with.
-//!
-//! Owns the type configuration, generic over the runtime, and the short names of the concrete
-//! types that follow from it. May import the domain's command and reply.
+//! openraft's type configuration, generic over the runtime, with aliases for the resulting types
+//! and the `Proposal` stored in the Raft log.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -18,7 +16,7 @@ use quorate_domain::{Command, ControlState, Reply};
 use quorate_types::{ClusterName, WallMillis};
 use serde::{Deserialize, Serialize};
 
-/// The Raft type configuration on runtime `RT`: the same for production and simulation.
+/// The Raft type configuration for runtime `RT`, shared by production and simulation.
 pub struct TypeConfig<RT>(PhantomData<fn() -> RT>);
 
 impl<RT> fmt::Debug for TypeConfig<RT> {
@@ -76,35 +74,31 @@ impl<RT: AsyncRuntime> RaftTypeConfig for TypeConfig<RT> {
     type ErrorSource = BoxedErrorSource;
 }
 
-/// Who is or wants to be leader of a term. A term has at most one leader, so that the term alone
-/// names a leadership: commands rely on it.
+/// The leader or candidate of a term. A term has at most one leader, so the term alone identifies a
+/// leadership. Commands rely on this.
 pub type LeaderId = leader_id_std::LeaderId<u64, u64>;
-/// The leader of a term, once elected: the term.
+/// The ID of an elected leader, which is just its term.
 pub type Leadership = <LeaderId as RaftLeaderId>::Committed;
-/// A vote, given or held.
 pub type Vote = openraft::Vote<LeaderId>;
-/// The identity of a log entry.
 pub type LogId = openraft::LogId<Leadership>;
-/// A log entry.
 pub type Entry = openraft::Entry<Leadership, EntryPayload<Proposal, u64, Peer>>;
-/// A membership with the entry that set it.
+/// A membership and the ID of the entry that set it.
 pub type StoredMembership = openraft::StoredMembership<Leadership, u64, Peer>;
-/// What a snapshot covers.
 pub type SnapshotMeta = openraft::SnapshotMeta<Leadership, u64, Peer>;
-/// A snapshot: the serialised state and what it covers.
+/// The serialized state and its metadata.
 pub type Snapshot = openraft::Snapshot<Leadership, u64, Peer, Vec<u8>>;
 
-/// The log id of entry `index` of `term`.
+/// Returns the log ID of entry `index` in `term`.
 pub fn log_id(term: u64, index: u64) -> LogId {
     LogId { leader_id: Leadership::new(term), index }
 }
 
-/// A controller as the others see it.
+/// Name and address of a controller.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Peer {
-    /// Name of the node, for people.
+    /// Human-readable node name.
     pub name: String,
-    /// Where it listens for its peers, `host:port`.
+    /// Address for peer connections, as `host:port`.
     pub address: String,
 }
 
@@ -114,36 +108,33 @@ impl fmt::Display for Peer {
     }
 }
 
-/// A command on its way into the log. Written as the command itself, so that logs of before there
-/// were commands about nodes are read as they are: no field of two is the same.
-// Nearly all are commands to a cluster.
+/// A command for the Raft log. Serialized untagged, so that logs that predate node commands remain
+/// readable. No two variants share a field name.
+// Nearly all proposals are cluster commands.
 #[allow(clippy::large_enum_variant)]
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Proposal {
-    /// To a cluster.
     Cluster(Command),
-    /// About the nodes of the control plane.
+    /// Changes the nodes of the control plane.
     Nodes(NodesCommand),
-    /// Raises the level of features. Versions from before there were levels never see one.
+    /// Raises the feature level. Never sent to versions that predate feature levels.
     Level(Raise),
-    /// Who may do what. Only from level 1 on, and so is the next.
+    /// Changes access control. Requires feature level 1.
     Access(AccessCommand),
-    /// What somebody asked for, with who it was.
+    /// A command with the API caller that requested it. Requires feature level 1.
     Asked(Asked),
 }
 
-/// What somebody asked for. No field of it is one of another command.
+/// A command with the API caller that requested it. Shares no field name with any other command.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Asked {
-    /// Who.
     pub caller: Caller,
-    /// What.
+    /// The requested command.
     pub asked: Box<Proposal>,
 }
 
 impl Proposal {
-    /// Applies the command.
     pub fn apply(&self, state: &mut ControlState, position: Position) -> Reply {
         match self {
             Self::Cluster(command) => quorate_domain::apply(state, position, command),
@@ -162,13 +153,13 @@ impl Proposal {
         }
     }
 
-    /// The number of the next event of the cluster that it is for.
+    /// Returns the next event ID of the target cluster.
     fn events(&self, state: &ControlState) -> Option<u64> {
         let Self::Cluster(command) = self else { return None };
         state.cluster(&command.cluster).map(|cluster| cluster.next_event)
     }
 
-    /// Says of the events from this one on who asked for them.
+    /// Attributes the events from ID `from` onward to `caller`.
     fn sign(&self, state: &mut ControlState, from: Option<u64>, caller: &Caller) {
         let (Self::Cluster(command), Some(from)) = (self, from) else { return };
         let Some(cluster) = state.clusters.get_mut(&command.cluster) else { return };
@@ -177,7 +168,8 @@ impl Proposal {
         }
     }
 
-    /// When it was proposed, for which cluster, and what it does. Nobody asks for a level.
+    /// Returns the time, cluster and description for the audit log. Returns `None` for a feature
+    /// level change, which no caller requests.
     pub fn what(&self) -> Option<(WallMillis, Option<ClusterName>, String)> {
         match self {
             Self::Cluster(command) => {
@@ -191,7 +183,7 @@ impl Proposal {
 }
 
 impl fmt::Display for Proposal {
-    /// Says only that it is a command: openraft logs entries, and a command may be long.
+    /// Omits the contents, because openraft logs entries and a command may be long.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("command")
     }

@@ -1,10 +1,11 @@
-//! A leader whose disk takes nothing, while nothing has to be written.
+//! Transfers the leadership away from an idle leader whose disk has stalled.
 //!
-//! What can wait is not written where the disk does not answer, since an entry on its way holds
-//! renewals up. So no append is in flight by which the watchdog would notice, and the next command that
-//! matters would first have to wait for it. This leader gives up before that, but only where enough of
-//! the others have just written something: they can elect another. Where the disks of all stand still
-//! nobody could, and it goes on to renew leases, which needs no disk.
+//! Non-urgent entries are not written while the disk is unresponsive, because an entry in flight
+//! delays lease renewals. So there is no pending append for the watchdog to notice, and the next
+//! important command would have to wait for the watchdog. The leader steps down before that, but
+//! only if enough other controllers have just completed a write and can elect a successor. If all
+//! disks have stalled no election could succeed, so it stays and continues to renew leases, which
+//! needs no disk.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,8 +21,9 @@ use crate::role::{self, Role, own_leadership};
 use crate::service::Core;
 use crate::watchdog::successors;
 
-/// Watches until the core ends, while this node leads: every so often, for a disk that has owed an answer for longer
-/// than the second time. `ask_disks` asks the others whether theirs take a write.
+/// Periodically checks, while this node is the leader, for a disk probe that has been pending
+/// longer than the stall timeout. `ask_disks` probes the disks of the other controllers. Runs until
+/// the core terminates.
 pub(super) async fn watch<RT: AsyncRuntime>(
     core: Core<RT>,
     mut role: watch::Receiver<Role>,
@@ -43,7 +45,7 @@ pub(super) async fn watch<RT: AsyncRuntime>(
             own_leadership(&m)
         };
         let late = |since| RT::Instant::now().saturating_duration_since(since) > longest;
-        // With an append on its way it is the watchdog's.
+        // The watchdog handles the case of an append in flight.
         let silent = monitor.append_in_flight_since().is_none()
             && monitor.unanswered_since().is_some_and(late);
         if leads.is_none() || !silent {
@@ -70,7 +72,7 @@ pub(super) async fn watch<RT: AsyncRuntime>(
     }
 }
 
-/// Whether these voters are a majority of every set of them.
+/// Checks whether `voters` is a majority of every configuration.
 fn can_elect(configs: &[BTreeSet<u64>], voters: &BTreeSet<u64>) -> bool {
     configs.iter().all(|config| 2 * config.intersection(voters).count() > config.len())
 }

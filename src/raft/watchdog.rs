@@ -1,9 +1,9 @@
-//! A leader with a stuck disk gives up.
+//! Disk watchdog: a leader with a stalled disk steps down.
 //!
-//! Heartbeats need no disk, so a leader whose own log is not written any more would lead for ever
-//! while it can neither vote nor restart safely. Once an append takes longer than an election
-//! timeout, barriers and proposals are refused and the leadership is handed to the follower that
-//! has the most; openraft stops heartbeats with it, so that an election follows in any case.
+//! Heartbeats need no disk, so a leader that can no longer write its log would lead forever,
+//! although it can neither vote nor restart safely. Once an append takes longer than an election
+//! timeout, barriers and proposals are rejected and the leadership is transferred to the most
+//! up-to-date follower. openraft then stops heartbeats, so an election follows in any case.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -21,18 +21,17 @@ use crate::role::{Role, own_leadership};
 use crate::service::Core;
 use crate::types::TypeConfig;
 
-/// Times of the watchdog.
 pub(super) struct Times {
-    /// How often it looks while this node leads.
+    /// Check interval while this node is the leader.
     pub(super) every: Duration,
-    /// How long an append may take.
+    /// An append that takes longer counts as stalled.
     pub(super) append_max: Duration,
-    /// How long a vote may take. It needs a write, like an append.
+    /// Time limit for a vote, which needs a disk write like an append.
     pub(super) vote_max: Duration,
 }
 
-/// Watches until the core ends. The disk counts as stalled while an append takes too long. Who does not lead only
-/// has to say that its disk is slow.
+/// Marks the disk as stalled while an append is overdue, until the core terminates. A follower only
+/// reports its slow disk.
 pub(super) async fn watch<RT: AsyncRuntime>(
     core: Core<RT>,
     mut role: watch::Receiver<Role>,
@@ -90,13 +89,13 @@ pub(super) async fn watch<RT: AsyncRuntime>(
             "the own log has not been written for longer than an election timeout: giving the \
              leadership of the control plane up"
         );
-        // A core that is stuck itself sends no heartbeats, and needs no push.
+        // A core that is itself blocked sends no heartbeats, so it needs no transfer.
         let _ = RT::timeout(times.every, core.trigger().transfer_leader(target)).await;
     }
 }
 
-/// The other voters of a leader, those first that could lead best. One that has not answered within
-/// `heard_max` comes last, whatever it has.
+/// Returns the leader's other voters, best successor first. Voters that have not responded within
+/// `heard_max` come last, regardless of their log.
 pub(super) fn successors<RT: AsyncRuntime>(
     m: &RaftMetrics<TypeConfig<RT>>,
     now: RT::Instant,

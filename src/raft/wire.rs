@@ -1,8 +1,8 @@
-//! What controllers say to each other.
+//! Wire format of the messages between controllers.
 //!
-//! Owns the format of requests and replies. A message is three parts: a header that says who talks
-//! to whom, a JSON body, and raw bytes (a piece of a snapshot). JSON tolerates fields that one side
-//! does not know yet, which a rolling upgrade needs. The transport carries it without looking in.
+//! A message has three parts: a header that identifies sender and recipient, a JSON body, and raw
+//! bytes (a snapshot chunk). JSON tolerates unknown fields, which rolling upgrades need. The
+//! transport treats messages as opaque.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,35 +15,34 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::Peer;
 
-/// Bound of one message in bytes, for both sides.
+/// Maximum message size in bytes, for requests and replies.
 pub const MESSAGE_BYTES_MAX: usize = 8 << 20;
-/// Bytes of a snapshot in one message.
+/// Size of a snapshot chunk in bytes.
 pub const CHUNK_BYTES: usize = 1 << 20;
-/// Bound of a snapshot in bytes.
+/// Maximum snapshot size in bytes.
 pub const SNAPSHOT_BYTES_MAX: u64 = 256 << 20;
 
-/// What is asked of a peer.
+/// The RPCs between controllers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Method {
-    /// Who are you, and do you know me?
+    /// Exchanges identities, including the store under which the peer knows the caller.
     Hello,
-    /// Take these entries; also the heartbeat.
+    /// Appends entries; also the heartbeat.
     Append,
-    /// Vote for me.
+    /// Requests a vote.
     Vote,
-    /// Would you vote for me?
+    /// Checks whether the peer would grant a vote.
     PreVote,
-    /// Take this piece of a snapshot.
+    /// Sends a snapshot chunk.
     Snapshot,
-    /// Become leader.
+    /// Transfers the leadership to the peer.
     TransferLeader,
 }
 
-/// Carries a request to a peer and its reply back. gRPC does it in production, the simulator's
-/// network there.
+/// Sends a request to a peer and returns its reply. Implemented by gRPC and by the simulator's
+/// network.
 pub trait Transport: Send + Sync + 'static {
-    /// Asks `target`. It gives up by itself after `deadline`, and never blocks: connecting is part
-    /// of the call.
+    /// Calls `target`, connecting if necessary. Times out after `deadline` and never blocks.
     fn call(
         &self,
         target: &Peer,
@@ -53,22 +52,20 @@ pub trait Transport: Send + Sync + 'static {
     ) -> impl Future<Output = Result<Vec<u8>, TransportError>> + Send;
 }
 
-/// Why no reply came. The peer may have acted on the request all the same.
+/// Why no reply arrived. The peer may still have executed the request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TransportError {
-    /// The deadline passed.
     #[error("no reply within the deadline")]
     Timeout,
-    /// There is no connection.
     #[error("the peer cannot be reached: {0}")]
     Unreachable(String),
-    /// The peer, or something in front of it, refused the call.
+    /// The peer, or a proxy in front of it, refused the call.
     #[error("the peer refused the call: {0}")]
     Refused(String),
 }
 
-/// Identity of a store: 32 hexadecimal digits, drawn when the store is created. A node that lost
-/// its disk comes back with another.
+/// Identity of a Raft store: 32 random hexadecimal digits, generated at its creation. A node that
+/// lost its disk returns with a different one.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct StoreId(String);
@@ -92,151 +89,141 @@ impl fmt::Debug for StoreId {
     }
 }
 
-/// Who talks.
+/// Sender and recipient of a message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
     /// Name of the control plane.
     pub control_plane: String,
-    /// The node that talks.
+    /// Node ID of the sender.
     pub from: u64,
-    /// Its store.
+    /// Store ID of the sender.
     pub store: StoreId,
-    /// The node that is meant.
+    /// Node ID of the intended recipient.
     pub to: u64,
-    /// Of which generation of the control plane the one who talks is.
+    /// Control plane generation of the sender.
     #[serde(default)]
     pub generation: Generation,
 }
 
-/// Why a peer did not do what it was asked.
+/// Why a peer rejected a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
-    /// It belongs to another control plane.
     #[error("the peer belongs to control plane {theirs:?}")]
-    ControlPlane {
-        /// The peer's.
-        theirs: String,
-    },
-    /// It is of another generation of the control plane.
+    ControlPlane { theirs: String },
+    /// The peer belongs to another generation of the control plane.
     #[error("generation {own} of the control plane answers, and the call is of generation {got}")]
     Generation {
-        /// The generation that counts for the peer.
+        /// The peer's generation.
         own: Generation,
-        /// The caller's.
+        /// The caller's generation.
         got: Generation,
     },
-    /// Another node was meant.
+    /// The request was addressed to another node.
     #[error("node {node} answers at this address")]
     WrongNode {
-        /// Who answered.
+        /// The node that replied.
         node: u64,
     },
-    /// It knows the caller's node id under another store: the caller's disk was wiped or replaced.
+    /// The peer knows the caller's node ID under another store: the caller's disk was wiped or
+    /// replaced.
     #[error("the peer knows node {node} with {known:?}, not with {got:?}")]
     OtherStore {
         /// The caller.
         node: u64,
         /// The store that the peer knows.
         known: StoreId,
-        /// The store that called.
+        /// The caller's current store.
         got: StoreId,
     },
-    /// The caller was removed from the control plane.
     #[error("node {node} was removed from the control plane")]
-    Removed {
-        /// The caller.
-        node: u64,
-    },
-    /// Its Raft core does not run (yet, or any more).
+    Removed { node: u64 },
+    /// The peer's Raft core is not running yet, or has terminated.
     #[error("the peer does not take part in Raft now: {0}")]
     NotReady(String),
-    /// It does not understand the message.
     #[error("the message is malformed: {0}")]
     Malformed(String),
 }
 
-/// The body of a hello.
+/// The body of a hello request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     /// Digest of the initial members that the caller is configured with.
     pub members: u32,
-    /// Whether the answer is to tell if the disk takes a write.
+    /// Whether the peer should probe its disk with a write and report the result.
     #[serde(default)]
     pub asks_disk: bool,
 }
 
-/// The answer to a hello. The header of the reply says who answers, with which store.
+/// The reply to a hello. Its header identifies the responding node and store.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HelloReply {
-    /// Entries of a leader are stored here: the group exists. The first membership alone, which
-    /// every founder writes for itself, does not count.
+    /// The responder stores entries from a leader, so the group exists. The initial membership,
+    /// which every founder writes for itself, does not count.
     pub established: bool,
-    /// The store under which the caller is known here.
+    /// The store ID under which the responder knows the caller.
     pub known: Option<StoreId>,
-    /// Of which generation that group is.
+    /// Generation of the responder's group.
     #[serde(default)]
     pub generation: Generation,
-    /// Digest of the initial members that the answering node is configured with.
+    /// Digest of the initial members that the responder is configured with.
     pub members: u32,
-    /// The members of the group by the state that the answering node has applied, learners too.
+    /// Group members, including learners, in the responder's applied state.
     #[serde(default)]
     pub group: BTreeMap<u64, Peer>,
-    /// Nodes that were removed, by the same state.
+    /// Removed nodes in the responder's applied state.
     #[serde(default)]
     pub gone: BTreeSet<u64>,
-    /// Version of the program that answers.
+    /// Program version of the responder.
     #[serde(default)]
     pub version: String,
-    /// The highest level of features that it knows.
+    /// Highest feature level that the responder supports.
     #[serde(default)]
     pub level: Level,
-    /// Whether its disk has just taken a write, where that was asked.
+    /// Whether the responder's disk has just completed a write, if a probe was requested.
     #[serde(default)]
     pub writes: bool,
-    /// The newest entry that it knows to be committed.
+    /// The newest entry that the responder knows to be committed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub committed: Option<crate::types::LogId>,
 }
 
-/// Where a piece belongs in a snapshot.
+/// Header of a snapshot chunk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Chunk<M> {
-    /// The leader's vote and what the snapshot covers.
+    /// The leader's vote and the snapshot metadata.
     pub about: M,
-    /// Length of the whole, in bytes.
+    /// Size of the whole snapshot in bytes.
     pub total: u64,
-    /// CRC32C of the whole.
+    /// CRC32C of the whole snapshot.
     pub crc: u32,
-    /// First byte of this piece.
+    /// Byte offset of this chunk.
     pub offset: u64,
 }
 
-/// The answer to a piece.
+/// The reply to a snapshot chunk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChunkReply<R> {
-    /// Send the piece that begins here.
+    /// Requests the chunk at this offset.
     Continue(u64),
-    /// The snapshot is installed, or refused by a higher vote.
+    /// The snapshot was installed, or rejected because of a higher vote.
     Done(R),
 }
 
 /// Parts of a decoded message.
 pub struct Message<'a> {
-    /// Who talks.
     pub header: Header,
     body: &'a [u8],
-    /// Raw bytes behind the body.
+    /// Raw bytes after the body.
     pub raw: &'a [u8],
 }
 
 impl Message<'_> {
-    /// The body as `T`.
+    /// Deserializes the body.
     pub fn body<T: DeserializeOwned>(&self) -> Result<T, Refusal> {
         serde_json::from_slice(self.body).map_err(|e| Refusal::Malformed(e.to_string()))
     }
 }
 
-/// Builds a message.
 pub fn encode<T: Serialize>(header: &Header, body: &T, raw: &[u8]) -> Result<Vec<u8>, Refusal> {
     let malformed = |e: &dyn fmt::Display| Refusal::Malformed(e.to_string());
     let mut message = Vec::new();
@@ -251,7 +238,7 @@ pub fn encode<T: Serialize>(header: &Header, body: &T, raw: &[u8]) -> Result<Vec
     Ok(message)
 }
 
-/// Takes a message apart.
+/// Splits a message into its parts and parses the header.
 pub fn decode(message: &[u8]) -> Result<Message<'_>, Refusal> {
     let short = || Refusal::Malformed("it ends too early".to_owned());
     let (header, rest) = part(message).ok_or_else(short)?;

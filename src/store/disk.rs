@@ -1,8 +1,8 @@
-//! The disk of the Raft store: how much room it has, and a reserve for when it has none.
+//! Free space on the Raft store's disk, and a reserve file for when it runs out.
 //!
-//! Owns the reserve: a file of a fixed size in the store's directory, whose removal lets the log go on
-//! while the operator makes room. Everything here waits for the disk: call it where that holds up
-//! nothing.
+//! The reserve is a fixed-size file in the store's directory. Removing it lets the Raft log
+//! continue while the operator frees space. All functions here block on the disk, so call them
+//! where that delays nothing.
 
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -13,25 +13,25 @@ use quorate_host::disk::space;
 use quorate_types::space::{Level, Space};
 
 const MIB: u64 = 1 << 20;
-/// Size of the reserve: some snapshots, and the log that is kept after them.
+/// Size of the reserve: enough for a few snapshots and the Raft log retained after them.
 const RESERVE_BYTES: u64 = 64 * MIB;
-/// On a file system that is small itself the reserve is this part of it.
+/// On a small file system, the reserve is its total size divided by this.
 const RESERVE_PART: u64 = 20;
-/// With less than this the reserve is spent, where nobody else would take its room.
+/// Free space below which the reserve is released, if nothing else would consume it.
 const SPEND_BELOW_BYTES: u64 = 16 * MIB;
-/// How much room has to be left once the reserve is made again.
+/// Free space that must remain after the reserve is re-created.
 const KEEP_ABOVE_BYTES: u64 = 128 * MIB;
 
-/// What a look found.
+/// Result of a disk space check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoreSpace {
-    /// Room on the file system.
     pub space: Space,
-    /// Whether the reserve is there.
+    /// Whether the reserve file exists.
     pub reserved: bool,
 }
 
-/// The directory of the store, with the reserve in it: the directory may be a mount point.
+/// The store's directory and the reserve file. The file is inside it because the directory may be a
+/// mount point.
 #[derive(Debug, Clone)]
 pub struct Disk {
     dir: PathBuf,
@@ -39,17 +39,16 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// The disk of the store in `dir`. Nothing is touched.
+    /// Does no I/O.
     pub fn new(dir: &Path) -> Self {
         Self { dir: dir.to_owned(), reserve: dir.join("quorate.reserve") }
     }
 
-    /// The directory of the store.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Whether `other` is on the same file system; `false` where that is not known.
+    /// Checks whether `other` is on the same file system; `false` if unknown.
     pub fn shares_with(&self, other: &Path) -> bool {
         let device = |path: &Path| {
             let found = path.ancestors().find_map(|p| fs::metadata(p).ok());
@@ -58,10 +57,10 @@ impl Disk {
         device(&self.dir).is_some_and(|d| device(other) == Some(d))
     }
 
-    /// Looks, and makes the reserve where there is room for it.
+    /// Measures free space, and creates the reserve if there is enough.
     ///
     /// # Errors
-    /// The file system does not answer.
+    /// A file system call failed.
     pub fn look(&self) -> io::Result<StoreSpace> {
         let space = space(&self.dir)?;
         let reserved = self.reserve.exists();
@@ -75,11 +74,11 @@ impl Disk {
         Ok(StoreSpace { space, reserved })
     }
 
-    /// Looks, and spends the reserve where there is as good as no room: for a disk that holds
-    /// nothing else that grows, since that would take the room first.
+    /// Measures free space, and releases the reserve if the disk is almost full. Only for a disk on
+    /// which nothing else grows, because that would consume the space first.
     ///
     /// # Errors
-    /// The file system does not answer.
+    /// A file system call failed.
     pub fn look_and_spend(&self) -> io::Result<StoreSpace> {
         let store = self.look()?;
         if !store.reserved || store.space.free_bytes >= spend_below(&store.space) {
@@ -89,7 +88,7 @@ impl Disk {
         self.look_only()
     }
 
-    /// Removes the reserve, so that the store has room; whether there was one.
+    /// Removes the reserve to free space for the store. Returns whether it existed.
     pub fn spend(&self) -> bool {
         fs::remove_file(&self.reserve).is_ok()
     }
@@ -109,7 +108,7 @@ impl Disk {
         match posix_fallocate(&file, 0, length) {
             Ok(()) => Ok(()),
             Err(e) => {
-                // A part of a reserve would be taken for the whole.
+                // A partial reserve would be mistaken for a complete one.
                 self.spend();
                 Err(e.into())
             }
@@ -122,10 +121,10 @@ fn spend_below(space: &Space) -> u64 {
 }
 
 impl StoreSpace {
-    /// How much room there is: as good as none once the reserve is spent.
+    /// Classifies the free space. It is always critical without the reserve.
     pub fn level(&self) -> Level {
         let by_space = match self.space {
-            // Without the bound for what PostgreSQL needs: the store is small.
+            // The store is small, so the critical threshold for PostgreSQL does not apply.
             space if space.free_bytes < 2 * spend_below(&space) => Level::Critical,
             space => space.level().max(Level::Low),
         };

@@ -1,8 +1,7 @@
-//! The key-value engine of production: RocksDB.
+//! RocksDB key-value engine, used in production.
 //!
-//! Owns [`KvRocks`], its options and their reasons, and the thread that writes. Only this thread
-//! ever waits for a disk: it takes all writes that wait, puts them into the write-ahead log with
-//! one sync, and reports them.
+//! Only the writer thread of [`KvRocks`] waits for the disk. It does group commit: it writes all
+//! queued batches to RocksDB's WAL with one sync, then calls their callbacks.
 
 use std::path::Path;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -17,14 +16,14 @@ use rocksdb::{
 
 use crate::wal_check;
 
-/// Size of a memtable. Two of them live at a time; the state of the Raft group is a few megabytes,
-/// and the whole daemon is to stay below 40 MB of memory.
+/// Size of a memtable; two exist at a time. The Raft state is a few megabytes, and the whole daemon
+/// should stay below 40 MB of memory.
 const WRITE_BUFFER_BYTES: usize = 1 << 20;
 const BLOCK_CACHE_BYTES: usize = 512 << 10;
 const OPEN_FILES_MAX: i32 = 64;
 const INFO_LOG_BYTES_MAX: usize = 256 << 10;
 const INFO_LOGS_MAX: usize = 2;
-/// Bounds of one group commit.
+/// Limits of one group commit.
 const GROUP_JOBS_MAX: usize = 256;
 const GROUP_BYTES_MAX: usize = 4 << 20;
 
@@ -34,7 +33,7 @@ struct Job {
     done: Done,
 }
 
-/// RocksDB in one directory, one column family; a key begins with the tag of its space.
+/// A RocksDB database with one column family. Each key is prefixed with the tag of its keyspace.
 pub struct KvRocks {
     db: Arc<DB>,
     jobs: Mutex<Option<Sender<Job>>>,
@@ -42,10 +41,11 @@ pub struct KvRocks {
 }
 
 impl KvRocks {
-    /// Opens or creates the database in `dir`. Blocks on the disk: call it before anything runs.
+    /// Opens or creates the database in `dir`. Blocks on the disk, so call it before starting other
+    /// work.
     ///
-    /// A write-ahead log whose last write was cut short or torn by a crash is accepted: nothing of
-    /// that write was ever reported as synced. Any other damage of it is [`Error::Corrupt`].
+    /// Accepts a RocksDB WAL whose last write was truncated or torn by a crash, because that write
+    /// was never reported as synced. Any other WAL damage is [`Error::Corrupt`].
     pub fn open(dir: &Path) -> Result<Self, Error> {
         let path = dir.display().to_string();
         let error = |e: rocksdb::Error| match e.kind() {
@@ -68,21 +68,21 @@ impl KvRocks {
         Ok(Self { db, jobs: Mutex::new(Some(jobs)), writer: Some(writer) })
     }
 
-    /// Writes the memtable out to a table file. For tests of damage to such files.
+    /// Flushes the memtable to a table file. For tests that corrupt table files.
     pub fn flush(&self) -> Result<(), Error> {
         self.db.flush().map_err(|e| Error::Io(e.to_string()))
     }
 }
 
 impl Drop for KvRocks {
-    /// Does what waits, then closes. Where a report of the writer itself held the last handle, the
-    /// writer ends by itself.
+    /// Completes the queued writes, then closes. If a callback on the writer thread held the last
+    /// handle, the thread exits without being joined.
     fn drop(&mut self) {
         drop(self.jobs.lock().unwrap_or_else(PoisonError::into_inner).take());
         if let Some(writer) = self.writer.take()
             && writer.thread().id() != std::thread::current().id()
         {
-            // A panic of the writer was reported to every write that it left behind.
+            // A writer panic has already been reported to every pending write.
             let _ = writer.join();
         }
     }
@@ -91,15 +91,15 @@ impl Drop for KvRocks {
 fn options() -> Options {
     let mut o = Options::default();
     o.create_if_missing(true);
-    // A record that is cut short at the end of the log is what a crash in the middle of a write leaves,
-    // and a write that was not finished was not acknowledged. One that lacks pages is cut off before
-    // the log gets here. "Absolute consistency" would refuse to start after every power cut; "point
-    // in time" (the default) would stop silently at a flipped bit in the middle and drop
-    // acknowledged entries after it.
+    // A crash during a write leaves a truncated record at the end of the WAL, and such a write was
+    // never acknowledged. A record with missing pages is cut off before RocksDB opens the WAL.
+    // `AbsoluteConsistency` would refuse to start after every power failure. `PointInTime` (the
+    // default) would stop silently at a flipped bit in the middle and drop the acknowledged entries
+    // after it.
     o.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
-    // Recycled log files end in old records, which that mode cannot tell from damage.
+    // Recycled WAL files end in old records, which that mode cannot distinguish from corruption.
     o.set_recycle_log_file_num(0);
-    // The manifest then knows each closed log file and its size: a lost one stops the node.
+    // The manifest records each closed WAL file and its size, so a missing file stops the node.
     o.set_track_and_verify_wals_in_manifest(true);
     o.set_paranoid_checks(true);
     o.set_compression_type(DBCompressionType::None);
@@ -110,9 +110,9 @@ fn options() -> Options {
     o.set_max_file_opening_threads(1);
     o.set_max_background_jobs(2);
     o.set_max_manifest_file_size(1 << 20);
-    // One thread writes: nothing to share.
+    // There is only one writer thread.
     o.set_allow_concurrent_memtable_write(false);
-    // The info log is bounded, and says only what an operator may need.
+    // Limit the info log in size, and to what an operator may need.
     o.set_log_level(LogLevel::Warn);
     o.set_max_log_file_size(INFO_LOG_BYTES_MAX);
     o.set_keep_log_file_num(INFO_LOGS_MAX);
@@ -125,11 +125,11 @@ fn options() -> Options {
     o
 }
 
-/// The writer. It ends when the last sender is gone and everything that waited is done.
+/// Runs the writer thread until the last sender is dropped and the queue is empty.
 ///
-/// A group is one record of the log, and on disk before the next one begins: so what a power cut tears
-/// has nothing behind it, by which `wal_check` tells it from damage. Changes that need no sync wait
-/// here for the next one that does, and go with it.
+/// Each group is one WAL record and is durable before the next begins. So no record follows one
+/// that a power failure tore, which is how `wal_check` distinguishes a torn write from corruption.
+/// Batches without sync wait here and are written with the next synced batch.
 fn write_loop(db: &DB, queue: &Receiver<Job>) {
     let mut how = WriteOptions::default();
     how.set_sync(true);
@@ -149,7 +149,7 @@ fn write_loop(db: &DB, queue: &Receiver<Job>) {
         if failed.is_none() {
             failed = db.write_opt(group, &how).err().map(|e| read_error(&e));
         }
-        // After a failure nobody knows what the disk holds: no later write may succeed.
+        // After a failure the disk contents are unknown, so no later write may succeed.
         for done in dones {
             done(failed.clone().map_or(Ok(()), Err));
         }
@@ -187,8 +187,8 @@ fn read_options() -> ReadOptions {
     how
 }
 
-/// The key under `cursor` without its tag, and the value. `None` where another space begins, or at
-/// the end, or where the cursor hit damage: ask its status.
+/// Returns the key at `cursor`, without its tag, and the value. Returns `None` in another keyspace,
+/// at the end, or on corruption: check the cursor's status.
 fn under<'a>(cursor: &'a DBRawIterator<'_>, space: Space) -> Option<(&'a [u8], &'a [u8])> {
     let (tag, key) = cursor.key()?.split_first()?;
     (*tag == space.tag()).then_some((key, cursor.value()?))
@@ -233,7 +233,7 @@ impl KvEngine for KvRocks {
     fn last(&self, space: Space) -> Result<Option<Pair>, Error> {
         let mut cursor = self.db.raw_iterator_opt(read_options());
         cursor.seek_for_prev([space.tag() + 1]);
-        // The seek may have hit the first key of the next space itself.
+        // The seek may have landed on the first key of the next keyspace.
         if cursor.key() == Some(&[space.tag() + 1]) {
             cursor.prev();
         }

@@ -1,16 +1,9 @@
-//! A control plane whose majority is lost, and copies of its state: the work of `hactl` on files.
+//! Offline recovery of a control plane that has lost its majority, and snapshots of its state. Used
+//! by `hactl`.
 //!
-//! Owns the file of a snapshot, the receipt of a retired controller, the lock that keeps an offline
-//! tool and `hanode` apart, and every rule of who may begin a new generation from what. The store
-//! itself is written by `raft::offline`, the state is changed by `domain::rescue`.
-//!
-//! ```text
-//! place     a node's data directory, locked, with its store open
-//! file      a snapshot of the agreed state, as a file
-//! receipt   the proof that a store never votes again
-//! recover   a new generation from the store of a controller that is left
-//! restore   a new generation from a snapshot
-//! ```
+//! Contains the snapshot file, the receipt of a retired controller, the lock that keeps offline
+//! tools and `hanode` apart, and the rules for starting a new generation from a surviving store or
+//! a snapshot. `raft::offline` writes the store, and `domain::rescue` changes the state.
 
 pub mod file;
 mod lock;
@@ -29,8 +22,8 @@ pub use sealed::SealError;
 use quorate_domain::generation::Generation;
 use quorate_types::WallMillis;
 
-/// The generation that follows `last`: the time in seconds, so that two recoveries by mistake are
-/// never of one number, and the later one wins; never less than one more.
+/// Returns the generation after `last`: the time in seconds, but at least `last + 1`. Using the
+/// time gives two accidental recoveries different numbers, and the later one wins.
 pub fn generation_after(last: Generation, at: WallMillis) -> Generation {
     Generation(at.0 / 1000).max(last.next())
 }

@@ -1,4 +1,4 @@
-//! One suite for every key-value engine.
+//! Conformance tests shared by all key-value engines.
 
 use std::ops::ControlFlow;
 use std::sync::mpsc::{Receiver, channel};
@@ -66,7 +66,7 @@ fn suite(engine: &dyn KvEngine) {
     engine.range(Space::Log, &[], None, &mut stop).unwrap();
     assert_eq!(seen, 1);
 
-    // Later wins, and reports come in order.
+    // The last write wins, and callbacks run in order.
     let order = Arc::new(Mutex::new(Vec::new()));
     let mut last = None;
     for i in 0_u8..100 {

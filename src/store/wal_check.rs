@@ -1,13 +1,15 @@
-//! A check of RocksDB's write-ahead log before RocksDB reads it.
+//! Checks RocksDB's WAL before RocksDB reads it, to distinguish torn writes from corruption.
 //!
-//! RocksDB takes a last record that runs past the end of the file for one that a crash cut short,
-//! and drops it in silence. A flipped bit in a length looks the same, and would drop entries that
-//! were acknowledged. And it takes a last record of which some pages never reached the disk for
-//! damage, though a power cut leaves just that: pages are written in any order. This check tells
-//! them apart. Our writer syncs every group: one is written at a time, as one record in several
-//! fragments, and the next one begins after it is on disk. So a write that was torn has nothing valid behind it that begins a
-//! record, and a part of it that never came is zeros. It is cut off. Everything else is damage.
-//! The format: file `db/log_format.h` of RocksDB.
+//! RocksDB silently drops a last record that extends past the end of the file, assuming that a
+//! crash truncated it. A flipped bit in a length looks the same, and would drop acknowledged
+//! entries. Conversely, RocksDB reports a last record with missing pages as corrupt, although a
+//! power failure leaves exactly that, because pages are written in any order.
+//!
+//! Our writer syncs every group. Each is one record, possibly in several fragments, and the next
+//! starts only after it is durable. So no valid record starts after a torn write, and its missing
+//! parts are zeros. Such a write is truncated; everything else is corruption.
+//!
+//! The format is defined in RocksDB's `db/log_format.h`.
 
 use std::ffi::OsStr;
 use std::fs::{self, OpenOptions};
@@ -19,17 +21,17 @@ use quorate_raft::kv::Error;
 const BLOCK_BYTES: usize = 32 << 10;
 /// Checksum (4), length (2), type (1).
 const HEADER_BYTES: usize = 7;
-/// What a disk writes at once at least.
+/// Smallest unit that a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
-/// So many zeros at an end of a sector are no content of a record: keys end in a number of 8 bytes.
+/// A run of this many zeros at a sector boundary is not record content: keys end in a number of
+/// only 8 bytes.
 const ZEROS_MIN: usize = 16;
-/// Types of fragments that do not begin a record.
+/// Fragment types. `MIDDLE` and `LAST` do not start a record.
 const MIDDLE: u8 = 3;
 const LAST: u8 = 4;
 const FIRST: u8 = 2;
 
-/// Checks every log file in `dir`, and cuts a torn write off. A directory that does not exist is
-/// fine.
+/// Checks every WAL file in `dir` and truncates a torn write. A missing directory is not an error.
 pub fn check_dir(dir: &Path) -> Result<(), Error> {
     let failed = |path: &Path, e: io::Error| Error::Open {
         path: path.display().to_string(),
@@ -47,8 +49,8 @@ pub fn check_dir(dir: &Path) -> Result<(), Error> {
             logs.push(path);
         }
     }
-    // Their names are numbers of one length. The newest is looked at first: a write is torn only
-    // where nothing was written after it.
+    // File names are fixed-width numbers. Check the newest first, because a write can be torn only
+    // if nothing was written after it.
     logs.sort();
     let mut written_after = false;
     for path in logs.iter().rev() {
@@ -79,7 +81,8 @@ fn cut(path: &Path, at: usize) -> io::Result<()> {
     file.sync_all()
 }
 
-/// One record at the head of `rest`: its whole length where it is valid.
+/// Returns the total size of the record at the start of `rest`, if it is valid with this payload
+/// length.
 fn valid_record(rest: &[u8], length: usize) -> Option<usize> {
     let (head, body) = rest.split_at_checked(HEADER_BYTES)?;
     let payload = body.get(..length)?;
@@ -96,15 +99,15 @@ fn length_of(rest: &[u8]) -> Option<usize> {
     Some(usize::from(u16::from_le_bytes([*rest.get(4)?, *rest.get(5)?])))
 }
 
-/// The valid record at the head of `rest`: its length and its type.
+/// Returns the size and type of the record at the start of `rest`, if it is valid.
 fn valid(rest: &[u8]) -> Option<(usize, u8)> {
     Some((valid_record(rest, length_of(rest)?)?, rest[6]))
 }
 
-/// Checks the content of one log file. Gives where a torn write begins that RocksDB would take for
-/// damage.
+/// Checks the contents of one WAL file. Returns the offset of a torn write that RocksDB would
+/// report as corruption.
 pub fn check(file: &[u8]) -> Result<Option<usize>, String> {
-    // Where a record began whose last fragment has not come yet.
+    // Offset of the record whose last fragment is still outstanding.
     let mut begun = None;
     for (number, block) in file.chunks(BLOCK_BYTES).enumerate() {
         let start = number * BLOCK_BYTES;
@@ -125,7 +128,7 @@ pub fn check(file: &[u8]) -> Result<Option<usize>, String> {
     Ok(None)
 }
 
-/// Judges the invalid record at byte `at`; `rest` is its block from there on.
+/// Classifies the invalid record at byte `at`. `rest` is the remainder of its block.
 fn invalid(
     file: &[u8],
     at: usize,
@@ -134,11 +137,12 @@ fn invalid(
 ) -> Result<Option<usize>, String> {
     let behind = file[at..].iter().rposition(|b| *b != 0).map_or(0, |last| last + 1);
     if behind == 0 {
-        // Preallocated, never written; RocksDB takes it for damage where a record goes on there.
+        // Preallocated and never written. RocksDB reports corruption if a record should continue
+        // here.
         return Ok(begun);
     }
     let length = length_of(rest).unwrap_or_default();
-    // A record whose length alone is wrong is whole. It may end in zeros itself.
+    // If only the length is wrong, the record is complete. Its payload may end in zeros.
     let ends = (behind..=behind + ZEROS_MIN).chain([rest.len()]);
     let mut lengths = ends.filter_map(|end| end.checked_sub(HEADER_BYTES));
     if lengths.any(|length| valid_record(rest, length).is_some()) {
@@ -147,8 +151,8 @@ fn invalid(
     if let Some(next) = begins_after(file, at) {
         return Err(format!("the record at byte {at} is invalid, but one at byte {next} is valid"));
     }
-    // Only a record that runs past the end of the file may have been cut short. None runs past the
-    // end of a block.
+    // Only a record that extends past the end of the file can have been truncated. No fragment
+    // extends past the end of a block.
     let end = at + rest.len();
     let open_end = end == file.len() && !end.is_multiple_of(BLOCK_BYTES);
     if open_end && HEADER_BYTES + length > rest.len() {
@@ -160,17 +164,18 @@ fn invalid(
     Err(format!("the record at byte {at} is invalid"))
 }
 
-/// Whether a part of the record never came: a sector of it has nothing but zeros.
+/// Checks whether a part of the record was never written, that is, one of its sectors is all zeros.
 fn lacks_a_part(rest: &[u8], at: usize, length: usize) -> bool {
     let to_sector = SECTOR_BYTES - at % SECTOR_BYTES;
-    // Without its first sector nothing is known of its length.
+    // If the first sector is missing, the length is unknown.
     let end = (HEADER_BYTES + length).max(to_sector).min(rest.len());
     let (first, others) = rest[..end].split_at(to_sector.min(end));
     let zeros = |part: &[u8]| part.len() >= ZEROS_MIN && part.iter().all(|b| *b == 0);
     zeros(first) || others.chunks(SECTOR_BYTES).any(zeros)
 }
 
-/// Where a valid record begins after byte `at`, tried at every offset: nothing tells where one does.
+/// Returns the offset of the first valid record that starts after byte `at`. Tries every offset,
+/// because record boundaries are unknown.
 fn begins_after(file: &[u8], at: usize) -> Option<usize> {
     let mut from = at + 1;
     while from < file.len() {
@@ -200,7 +205,7 @@ mod tests {
         bytes
     }
 
-    /// Appends a record as RocksDB does: in fragments that end with their block.
+    /// Appends a record as RocksDB does, split into fragments at block boundaries.
     fn append(file: &mut Vec<u8>, mut payload: &[u8]) {
         let mut first = true;
         loop {
@@ -265,7 +270,7 @@ mod tests {
                 let lose = |file: &[u8]| {
                     let mut torn = file.to_vec();
                     let range = range.start.min(whole.len())..range.end.min(whole.len());
-                    // What is not there at all is less than what any content has.
+                    // Skip gaps so short that valid content could have as many zeros.
                     let seen = range.len() >= ZEROS_MIN;
                     torn[range].fill(0);
                     seen.then_some(torn)

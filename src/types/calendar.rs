@@ -1,14 +1,13 @@
-//! The Gregorian calendar in UTC.
+//! Conversions between Unix time and Gregorian dates in UTC.
 //!
-//! Years are counted from March, so that the leap day is the last of a year, and eras of 400 years have 146097 days
-//! each.
+//! Years start in March, so that the leap day is the last day of a year. An era of 400 years has
+//! 146097 days.
 
-/// Days from the beginning of the first era to 1970.
+/// Days from the start of the first era to 1970-01-01.
 const UNTIL_1970: i64 = 719_468;
-/// Days of an era.
 const ERA: i64 = 146_097;
 
-/// Year, month and day of a day since 1970.
+/// Converts days since 1970-01-01 to year, month and day.
 pub fn date(days: u64) -> (u64, u64, u64) {
     let shifted = days + UNTIL_1970.unsigned_abs();
     let (era, day_of_era) = (shifted / ERA.unsigned_abs(), shifted % ERA.unsigned_abs());
@@ -22,14 +21,14 @@ pub fn date(days: u64) -> (u64, u64, u64) {
     (year, month, day)
 }
 
-/// A moment by the wall clock, to the second: `2026-11-22 01:45:07Z`.
+/// Formats a Unix time in milliseconds to whole seconds: `2026-11-22 01:45:07Z`.
 pub fn second(unix_ms: u64) -> String {
     let (seconds, (year, month, day)) = (unix_ms / 1000, date(unix_ms / 86_400_000));
     let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
     format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}Z")
 }
 
-/// Days from 1970 to a date.
+/// Converts a date to days since 1970-01-01.
 pub fn days_since_1970(year: i64, month: i64, day: i64) -> i64 {
     let year = if month <= 2 { year - 1 } else { year };
     let (era, of_era) = (year.div_euclid(400), year.rem_euclid(400));

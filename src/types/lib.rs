@@ -1,6 +1,5 @@
-//! The vocabulary: small value types that every other module speaks in.
-//!
-//! Owns names, numbers and positions. Imports nothing but `std`, `serde` and `thiserror`.
+//! Basic value types shared by all modules: names, epochs, timelines, LSNs, identifiers and
+//! timestamps.
 
 pub mod calendar;
 pub mod shown;
@@ -12,20 +11,19 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// A text that is not a valid value of one of the types of this module.
+/// Error for a string that is not a valid value of one of these types.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{value:?} is not a valid {what}: {rule}")]
 pub struct ParseError {
-    /// What the text was taken for, such as "member name".
+    /// The expected kind of value, such as "member name".
     pub what: &'static str,
-    /// The text.
     pub value: String,
-    /// The rule that it breaks.
+    /// The rule that the value violates.
     pub rule: &'static str,
 }
 
-/// Longest name that is accepted anywhere, in bytes. A member's name becomes part of a slot name,
-/// and PostgreSQL cuts identifiers at 63 bytes.
+/// Maximum length of any name, in bytes. A member's name becomes part of a slot name, and
+/// PostgreSQL truncates identifiers at 63 bytes.
 pub const NAME_BYTES_MAX: usize = 40;
 
 const NAME_RULE: &str = "1 to 40 characters of a-z, 0-9, '_' and '-', and a letter first";
@@ -41,19 +39,19 @@ fn check_name(what: &'static str, value: &str) -> Result<(), ParseError> {
 macro_rules! name_type {
     ($(#[$doc:meta])* $name:ident, $what:literal) => {
         $(#[$doc])*
-        // Copies share the text: every entry of the log copies the names of all clusters.
+        // Clones share the string, because applying a Raft log entry clones the names of all
+        // clusters.
         #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub struct $name(std::sync::Arc<str>);
 
         impl $name {
-            /// Checks `value` against the rule for names.
+            /// Validates `value` as a name.
             pub fn new(value: impl Into<String>) -> Result<Self, ParseError> {
                 let value = value.into();
                 check_name($what, &value)?;
                 Ok(Self(value.into()))
             }
 
-            /// The name as text.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -115,52 +113,53 @@ name_type!(
     "control plane name"
 );
 name_type!(
-    /// Name of a key, by which somebody is known to the API.
+    /// Name of an API token, which identifies a caller of the API.
     KeyName,
     "name of a key"
 );
 
 impl MemberName {
-    /// Name of the physical replication slot that serves this member, on every other member.
-    /// Slot names allow only `a-z0-9_` (PostgreSQL manual, section 27.2.6), so `-` becomes `_`.
+    /// Name of this member's physical replication slot on every other member. Slot names allow only
+    /// `a-z0-9_` (PostgreSQL manual, section 27.2.6), so `-` becomes `_`.
     pub fn slot_name(&self) -> String {
         format!("quorate_{}", self.0.replace('-', "_"))
     }
 
-    /// Several names, as a text lists them.
+    /// Joins names with commas.
     pub fn list(names: &[Self]) -> String {
         names.iter().map(Self::as_str).collect::<Vec<_>>().join(", ")
     }
 }
 
-/// What the operator says of a member.
+/// Per-member options set by the operator.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tags {
-    /// Never made primary automatically, and never counted in a quorum.
+    /// The member is never promoted automatically and never counts in a quorum.
     #[serde(default)]
     pub nofailover: bool,
-    /// Commits never wait for it. It may still be made primary.
+    /// The member is never a synchronous standby. It can still be promoted.
     #[serde(default)]
     pub nosync: bool,
-    /// Reads are not spread to it.
+    /// The member is excluded from read load balancing.
     #[serde(default)]
     pub noloadbalance: bool,
-    /// Other members are copied from it rather than from the primary, where it is a standby.
+    /// New copies are cloned from this member instead of the primary, while it is a standby.
     #[serde(default)]
     pub clonefrom: bool,
-    /// It streams from this member rather than from the primary, where that is a standby.
+    /// Upstream for cascading replication. Used instead of the primary while the upstream is a
+    /// standby.
     #[serde(default)]
     pub replicatefrom: Option<MemberName>,
-    /// It applies WAL this late, in milliseconds; 0 for at once. Then it is never made primary.
+    /// WAL apply delay in milliseconds, or 0 for none. A delayed member is never promoted.
     #[serde(default)]
     pub delay_ms: u64,
 }
 
-/// Identity of a controller in the Raft group. Never reused for another store.
+/// ID of a controller in the Raft group. Never reused for another store.
 pub type NodeId = u64;
 
-/// Number of a leadership of a cluster: the fencing token. It grows by one with every grant, and
-/// is the number of the timeline that the leadership writes. Never the Raft term.
+/// The fencing token of a cluster's primary. It increases by one with every grant and equals the ID
+/// of the timeline that this primary writes. It is unrelated to the Raft term.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -168,12 +167,11 @@ pub type NodeId = u64;
 pub struct Epoch(pub u64);
 
 impl Epoch {
-    /// The epoch after this one.
     pub fn next(self) -> Epoch {
         Epoch(self.0 + 1)
     }
 
-    /// The timeline that this epoch writes: the same number.
+    /// Returns the timeline that this epoch writes, which has the same number.
     pub fn timeline(self) -> Timeline {
         Timeline(u32::try_from(self.0).unwrap_or(u32::MAX))
     }
@@ -185,7 +183,7 @@ impl fmt::Display for Epoch {
     }
 }
 
-/// Number of a PostgreSQL timeline (PostgreSQL manual, section 26.3.5).
+/// A PostgreSQL timeline ID (PostgreSQL manual, section 26.3.5).
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -193,7 +191,7 @@ impl fmt::Display for Epoch {
 pub struct Timeline(pub u32);
 
 impl Timeline {
-    /// The epoch that wrote this timeline.
+    /// Returns the epoch that wrote this timeline.
     pub fn epoch(self) -> Epoch {
         Epoch(u64::from(self.0))
     }
@@ -205,7 +203,7 @@ impl fmt::Display for Timeline {
     }
 }
 
-/// Position in the write-ahead log, in bytes (PostgreSQL manual, section 8.20).
+/// Log sequence number: a byte position in the WAL (PostgreSQL manual, section 8.20).
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Lsn(pub u64);
 
@@ -252,8 +250,9 @@ impl<'de> Deserialize<'de> for Lsn {
     }
 }
 
-/// PostgreSQL's system identifier, made by `initdb`: two data directories with different ones
-/// never belong to one cluster. Written as text in every format, since it exceeds 2^53.
+/// PostgreSQL's system identifier, generated by `initdb`. Data directories with different
+/// identifiers never belong to the same cluster. Always serialized as a string, because it exceeds
+/// 2^53.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SystemId(pub u64);
 
@@ -276,14 +275,14 @@ impl<'de> Deserialize<'de> for SystemId {
     }
 }
 
-/// One life of a member's guard process, hence of one PostgreSQL process tree: 32 hexadecimal
-/// digits, drawn when the guard starts. A lease belongs to (member, guard).
+/// ID of one run of a member's guard process, and thus of one PostgreSQL process tree: 32 random
+/// hexadecimal digits, generated when the guard starts. A lease belongs to a (member, guard) pair.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct GuardId(String);
 
 impl GuardId {
-    /// Takes 32 lower-case hexadecimal digits.
+    /// Parses 32 lowercase hexadecimal digits.
     pub fn new(value: impl Into<String>) -> Result<Self, ParseError> {
         let value = value.into();
         if value.len() == 32 && value.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f')) {
@@ -298,7 +297,6 @@ impl GuardId {
         Self(bytes.iter().map(|b| format!("{b:02x}")).collect())
     }
 
-    /// The digits.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -329,57 +327,56 @@ impl fmt::Debug for GuardId {
     }
 }
 
-/// A reading of CLOCK_BOOTTIME of one machine, in nanoseconds since its boot. It counts suspend,
-/// never steps, and means nothing on another machine: never put it on the wire or in the log.
+/// A `CLOCK_BOOTTIME` reading, in nanoseconds since boot. The clock includes suspend and never
+/// jumps. A reading is meaningless on another machine, so never send it over the network or store
+/// it in the Raft log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BootTime(u64);
 
 impl BootTime {
-    /// From nanoseconds since boot.
     pub const fn from_nanos(nanos: u64) -> Self {
         Self(nanos)
     }
 
-    /// Nanoseconds since boot.
     pub const fn as_nanos(self) -> u64 {
         self.0
     }
 
-    /// This instant moved forward by `d`; the end of time where it does not fit.
+    /// Adds `d`, saturating on overflow.
     pub fn plus(self, d: Duration) -> Self {
         Self(self.0.saturating_add(u64::try_from(d.as_nanos()).unwrap_or(u64::MAX)))
     }
 
-    /// Time from `earlier` to this instant; zero where `earlier` is later.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later.
     pub fn since(self, earlier: BootTime) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 
-    /// Time from now until this instant; zero once it has come.
+    /// Returns the time remaining from `now` until this instant, or zero if it has passed.
     pub fn until_from(self, now: BootTime) -> Duration {
         self.since(now)
     }
 }
 
-/// Wall-clock time in milliseconds since 1970, for people only. Nothing is decided by it.
+/// Wall-clock time in milliseconds since the Unix epoch. For display only: no decision depends on
+/// it.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[serde(transparent)]
 pub struct WallMillis(pub u64);
 
-/// A transaction of a client, for people.
+/// A client's open transaction, for display.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenTransaction {
-    /// Its user.
     pub user: String,
-    /// What the application calls itself.
+    /// The client's `application_name`.
     #[serde(default)]
     pub application: String,
-    /// Where the client is; empty on the same machine.
+    /// The client's address. Empty for a local connection.
     #[serde(default)]
     pub address: String,
-    /// When it began, by the clock of the member's node.
+    /// Start time, by the clock of the member's node.
     pub began: WallMillis,
 }
 

@@ -1,8 +1,9 @@
-//! What a running server shows of itself, as plain values.
+//! Plain types for the status that a running server reports: standby and primary state, walsenders
+//! and slots.
 //!
-//! Owns their types alone: the steps of a change of leadership judge by them, whether PostgreSQL is a
-//! real one ([`quorate_postgres::status`] asks it) or a simulated one. What others are told can be serialised,
-//! since a simulated network carries bytes.
+//! The failover and switchover steps decide from these values, whether PostgreSQL is real
+//! ([`super::status`] queries it) or simulated. Types that are sent to other members are
+//! serializable, because the simulated network carries bytes.
 
 use std::collections::BTreeMap;
 
@@ -13,43 +14,42 @@ use crate::{Lsn, SystemId, Timeline};
 /// `application_name` of a copy's connections, and its label. No member can have this name, so a copy
 /// never counts as a synchronous standby.
 pub const COPY_NAME: &str = "quorate copy";
-/// What a member of another data centre calls itself. With a blank it is the name of no member here.
+/// `application_name` of a member of a standby cluster. The space makes it an invalid member name.
 pub const FOLLOWER_NAME: &str = "quorate follower";
 
 /// A standby's state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StandbyStatus {
-    /// Whether it is a standby at all. What follows means little if not.
+    /// Whether the server is a standby. If not, the other fields mean little.
     pub in_recovery: bool,
-    /// Replayed to here.
+    /// Replay LSN.
     pub replay: Option<Lsn>,
-    /// Received and flushed to here; `None` when nothing was received since the start.
+    /// LSN received and flushed; `None` if nothing was received since startup.
     pub receive: Option<Lsn>,
-    /// Timeline of what is being received.
+    /// Timeline of the WAL being received.
     pub received_timeline: Option<Timeline>,
-    /// Whether a walreceiver process is there, whatever it does.
+    /// Whether a walreceiver process exists, in any state.
     pub has_receiver: bool,
-    /// What the walreceiver does, such as `streaming`.
+    /// Status of the walreceiver, such as `streaming`.
     pub receiver_status: Option<String>,
     /// Whether replay is paused.
     pub replay_paused: bool,
-    /// What the startup process waits for, such as `RecoveryRetrieveRetryInterval`; `None` when it
-    /// works.
+    /// Wait event of the startup process, such as `RecoveryRetrieveRetryInterval`; `None` if it is
+    /// running.
     pub startup_wait: Option<String>,
-    /// The kind of that wait, such as `Lock`.
+    /// Wait event type, such as `Lock`.
     pub startup_wait_type: Option<String>,
-    /// The startup process.
     pub startup_pid: Option<i32>,
-    /// How far the other side was when it last said so, while a walreceiver runs.
+    /// End of WAL as last reported by the upstream server, while a walreceiver runs.
     pub primary_end: Option<Lsn>,
     /// Start of the postmaster, in microseconds since 1970 on the server's clock.
     pub postmaster_start_us: i64,
-    /// When the last transaction that was replayed was committed, in microseconds since 1970 on the
-    /// clock of the primary that committed it.
+    /// Commit time of the last replayed transaction, in Unix microseconds on the clock of the
+    /// primary that committed it.
     pub replayed_us: Option<i64>,
     /// Timeline of the last checkpoint or restartpoint.
     pub checkpoint_timeline: Timeline,
-    /// Newest timeline that the control file knows.
+    /// Newest timeline in `pg_control`.
     pub control_timeline: Timeline,
     /// `quorate.role` as this session sees it.
     pub role: Option<String>,
@@ -57,59 +57,56 @@ pub struct StandbyStatus {
     pub epoch: Option<u64>,
 }
 
-/// One walsender.
+/// Status of a walsender.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Walsender {
-    /// Its process.
     pub pid: i32,
-    /// The name that the other side gave. It proves nothing.
+    /// The name supplied by the client. It is not authenticated.
     pub application_name: String,
-    /// Where the other side is; `None` on this machine.
+    /// The client's address; `None` for a local connection.
     pub client_address: Option<String>,
     /// The slot that it holds.
     pub slot: Option<String>,
-    /// Whether that slot goes with the connection, as that of a base backup does.
+    /// Whether the slot is temporary, like that of a base backup.
     pub slot_is_temporary: bool,
-    /// What it does, such as `streaming` or `backup`.
+    /// State, such as `streaming` or `backup`.
     pub state: String,
-    /// Its start, in microseconds since 1970 on the server's clock.
+    /// Process start time, in Unix microseconds on the server's clock.
     pub backend_start_us: i64,
-    /// Sent to here.
+    /// Last LSN sent.
     pub sent: Option<Lsn>,
-    /// Written there to here.
+    /// Last LSN written by the client.
     pub write: Option<Lsn>,
-    /// Flushed there to here.
+    /// Last LSN flushed by the client.
     pub flush: Option<Lsn>,
-    /// Replayed there to here.
+    /// Last LSN replayed by the client.
     pub replay: Option<Lsn>,
     /// `sync_state` as this session computes it.
     pub sync_state: String,
     /// `sync_priority` as the walsender computed it.
     pub sync_priority: i32,
-    /// Last message from the other side, in microseconds since 1970 on its clock.
+    /// Time of the client's last reply, in Unix microseconds on the client's clock.
     pub reply_time_us: Option<i64>,
 }
 
 impl Walsender {
-    /// Whether it streams WAL to somebody who confirms it: base backups and other data centres confirm nothing.
+    /// Whether the client can acknowledge commits. Base backups and standby clusters cannot.
     pub fn confirms(&self) -> bool {
         let backup = self.state == "backup" || self.slot_is_temporary;
         !backup && ![COPY_NAME, FOLLOWER_NAME].contains(&self.application_name.as_str())
     }
 }
 
-/// One replication slot.
+/// Status of a replication slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Slot {
-    /// Its name.
     pub name: String,
-    /// Whether it is a physical one.
     pub physical: bool,
-    /// Whether it goes with its connection.
+    /// Whether the slot is dropped when its connection closes.
     pub temporary: bool,
     /// The walsender that uses it.
     pub active_pid: Option<i32>,
-    /// WAL is kept from here on.
+    /// `restart_lsn`: the oldest WAL that the slot retains.
     pub restart: Option<Lsn>,
     /// `reserved`, `extended`, `unreserved` or `lost`.
     pub wal_status: Option<String>,
@@ -117,14 +114,14 @@ pub struct Slot {
     pub holds_xmin: bool,
 }
 
-/// A primary's state. On a standby the positions are `None`.
+/// A primary's state. On a standby, the LSNs are `None`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PrimaryStatus {
-    /// Whether it is a standby after all.
+    /// Whether the server is actually a standby.
     pub in_recovery: bool,
-    /// WAL is written to here.
+    /// Current write LSN.
     pub write: Option<Lsn>,
-    /// WAL is flushed to here.
+    /// Current flush LSN.
     pub flush: Option<Lsn>,
     /// The timeline that it writes.
     pub timeline: Option<Timeline>,
@@ -139,47 +136,42 @@ pub struct PrimaryStatus {
     pub role: Option<String>,
     /// `quorate.epoch` as this session sees it.
     pub epoch: Option<u64>,
-    /// Its walsenders.
     pub walsenders: Vec<Walsender>,
-    /// Its slots, by name.
+    /// Replication slots, by name.
     pub slots: BTreeMap<String, Slot>,
 }
 
-/// What a server says about where it is.
+/// A server's system identifier and WAL position.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Place {
-    /// Its system identifier.
     pub system_id: SystemId,
-    /// What it writes; `None` for a standby.
+    /// Current timeline and flush LSN; `None` for a standby.
     pub writes: Option<Writes>,
-    /// Timeline of its last checkpoint.
+    /// Timeline of the last checkpoint.
     pub checkpoint_timeline: Timeline,
 }
 
-/// What a primary writes.
+/// A primary's current timeline and flush LSN.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Writes {
-    /// The timeline.
     pub timeline: Timeline,
-    /// WAL is flushed to here.
     pub flush: Lsn,
 }
 
-/// What a standby says about what it follows.
+/// A standby's role, epoch and streaming state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Standing {
-    /// Its system identifier.
     pub system_id: SystemId,
     /// Whether it is a standby.
     pub in_recovery: bool,
-    /// `quorate.role` of its settings.
+    /// The `quorate.role` setting.
     pub role: Option<String>,
-    /// `quorate.epoch` of its settings: the epoch that it has promised, and follows where its role
-    /// is that of a standby.
+    /// The `quorate.epoch` setting: the epoch that the server has promised, and follows if its role
+    /// is standby.
     pub epoch: Option<u64>,
     /// Whether its walreceiver is connected.
     pub receives: bool,
-    /// End of the WAL that it has.
+    /// End LSN of the standby's WAL.
     pub end: Option<Lsn>,
 }
 

@@ -1,20 +1,22 @@
-//! Room on file systems, and when it is too little.
+//! Free disk space and inodes, and the thresholds for alarms and promotions.
 
 use serde::{Deserialize, Serialize};
 
 const MIB: u64 = 1 << 20;
 
-/// Below this nothing is promoted: two or three WAL segments and a checkpoint would fill it.
+/// Free space below which a member is not promoted: two or three WAL segments and a checkpoint
+/// would fill it.
 pub const CRITICAL_BYTES: u64 = 64 * MIB;
-/// The same on a file system that is small itself: the two WAL segments that every promotion
-/// writes.
+/// Lower bound of the critical threshold on small file systems: the two WAL segments that every
+/// promotion writes.
 pub const CRITICAL_BYTES_MIN: u64 = 32 * MIB;
-/// Below this, and below a tenth of the whole, an alarm is raised.
+/// An alarm is raised if free space is below both this and a tenth of the total.
 pub const LOW_BYTES: u64 = 2048 * MIB;
 
-/// With fewer free inodes nothing is promoted: that creates signal, history, WAL and state files.
+/// Free inodes below which a member is not promoted. A promotion creates signal, history, WAL and
+/// state files.
 const CRITICAL_INODES: u64 = 32;
-/// With fewer free inodes, and less than a twentieth of all, an alarm is raised.
+/// An alarm is raised if free inodes are below both this and a twentieth of the total.
 const LOW_INODES: u64 = 10_000;
 
 /// The inodes of a file system.
@@ -22,7 +24,6 @@ const LOW_INODES: u64 = 10_000;
 pub struct Inodes {
     /// Number of files that can still be created.
     pub free: u64,
-    /// Number of inodes in all.
     pub total: u64,
 }
 
@@ -38,48 +39,45 @@ impl Inodes {
     }
 }
 
-/// One file system, as its users without privileges see it.
+/// Size and free space of a file system, as seen by unprivileged users.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Space {
-    /// Bytes that can still be written.
     pub free_bytes: u64,
-    /// Bytes in all.
     pub total_bytes: u64,
-    /// `None` if the file system has no inode limit, or an older release reports.
+    /// `None` if the file system has no inode limit, or the report is from an older release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inodes: Option<Inodes>,
 }
 
-/// How much room there is.
+/// Severity of a file system's free space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
-    /// As good as full.
+    /// Practically full.
     Critical,
-    /// An operator should look.
+    /// Low enough for an alarm.
     Low,
-    /// Enough.
     Enough,
 }
 
 impl Space {
-    /// Below so many free bytes it is as good as full. Where the whole is small, so is the bound:
-    /// a fiftieth, but never less than a promotion needs.
+    /// Returns the free bytes below which the disk counts as full. On small file systems this is a
+    /// fiftieth of the total, but never less than a promotion needs.
     pub fn critical_bytes(&self) -> u64 {
         CRITICAL_BYTES.min((self.total_bytes / 50).max(CRITICAL_BYTES_MIN))
     }
 
-    /// Below so many free bytes an operator should look: a tenth where the whole is small, and
-    /// always well before it is as good as full.
+    /// Returns the free bytes below which an alarm is raised: a tenth of the total on small file
+    /// systems, and always well above the critical threshold.
     pub fn low_bytes(&self) -> u64 {
         LOW_BYTES.min((self.total_bytes / 10).max(2 * self.critical_bytes()))
     }
 
-    /// The worse of the levels by bytes and by inodes.
+    /// Returns the worse of the levels for bytes and for inodes.
     pub fn level(&self) -> Level {
         self.inodes.map_or(Level::Enough, Inodes::level).min(self.level_by_bytes())
     }
 
-    /// The inodes, if they are scarcer than the bytes.
+    /// Returns the inodes if they are scarcer than the bytes.
     pub fn scarce_inodes(&self) -> Option<Inodes> {
         self.inodes.filter(|inodes| inodes.level() < self.level_by_bytes())
     }
@@ -94,14 +92,14 @@ impl Space {
         }
     }
 
-    /// Whether WAL on a disk of its own has to leave it for a rewind, which brings as much again as
-    /// comes before the next checkpoint.
+    /// Checks whether WAL must be moved off this dedicated disk for a rewind, which adds as much
+    /// WAL again as is written before the next checkpoint.
     pub fn is_short_for_wal(&self) -> bool {
         self.free_bytes < self.critical_bytes() + 2 * CRITICAL_BYTES_MIN
     }
 
-    /// The level to show where it was `before`: it becomes better only once there is a quarter more
-    /// room than that takes, so that it does not flap at a bound.
+    /// Returns the level with hysteresis: it improves on `before` only with a quarter more free
+    /// space than the threshold, so that it does not flap.
     pub fn level_after(&self, before: Level) -> Level {
         let now = self.level();
         if now <= before {
@@ -113,26 +111,27 @@ impl Space {
     }
 }
 
-/// The file systems of a member. What could not be found out is `None`: unknown is not full.
+/// The file systems of a member. `None` means unknown, which is not treated as full.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Disks {
-    /// Of the data directory.
+    /// File system of the data directory.
     #[serde(default)]
     pub data: Option<Space>,
-    /// Of `pg_wal`, where it is another one.
+    /// File system of `pg_wal`, if it is separate.
     #[serde(default)]
     pub wal: Option<Space>,
 }
 
 impl Disks {
-    /// The worst of them.
+    /// Returns the worst level of the file systems.
     pub fn level(&self) -> Level {
         let levels = [self.data, self.wal].into_iter().flatten().map(|s| s.level());
         levels.min().unwrap_or(Level::Enough)
     }
 
-    /// Whether a rewind has room. On a WAL disk of its own nobody can make any: where that is full, its
-    /// WAL is on the disk of the data meanwhile, with as much that comes from the primary.
+    /// Checks whether there is enough space for a rewind. Space cannot be freed on a dedicated WAL
+    /// disk, so if that is full, the data disk must temporarily hold its WAL and as much again from
+    /// the primary.
     pub fn have_space_for_rewind(&self) -> bool {
         let full = |space: &Space| space.level() == Level::Critical;
         match (self.data, self.wal.filter(Space::is_short_for_wal)) {
@@ -146,16 +145,17 @@ impl Disks {
     }
 }
 
-/// A data directory that was replaced and kept.
+/// An old data directory that was set aside when it was replaced.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Aside {
-    /// Its absolute path.
+    /// Absolute path.
     pub path: String,
-    /// Bytes in it.
+    /// Total size in bytes.
     pub bytes: u64,
-    /// Why it was replaced, as its name tells.
+    /// Reason for the replacement, taken from the directory name.
     pub reason: String,
-    /// When, in milliseconds since 1970 by the wall clock of its machine; 0 where not known.
+    /// Time of the replacement, in milliseconds since 1970 by its machine's wall clock; 0 if
+    /// unknown.
     pub at_unix_ms: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Addresses of tests that run at the same time never meet.
+//! Allocates loopback addresses and cluster permits so that concurrent tests do not collide.
 
 use std::cell::RefCell;
 use std::fs::File;
@@ -7,24 +7,24 @@ use std::os::fd::AsRawFd;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
-/// Port of every node's API. It lies below the range that the kernel takes the ports of outgoing
-/// connections from (ip_local_port_range), so that no client can take it while a node is down.
+/// API port of every node. It is below the ephemeral range (`ip_local_port_range`), so no outgoing
+/// connection can take it while a node is down.
 pub const API_PORT: u16 = 17_400;
-/// Port of every member's PostgreSQL.
+/// PostgreSQL port of every member.
 pub const SQL_PORT: u16 = 15_432;
 
-/// The right to run a cluster. Many at once on few cores would make each other's leases run out, so
-/// they take turns, one for each core and two at most, also where the test runner does not see to
-/// that.
+/// Permit to run a cluster. Many clusters on few cores would make each other's leases expire, so
+/// there is one permit per core and at most two, whatever the test runner's own limit.
 pub struct Turn(Arc<File>);
 
 thread_local! {
-    /// The clusters of one test share a turn: two tests that each wait for a second one would wait for ever.
+    /// All clusters of one test share a permit. Otherwise two tests that each need a second one
+    /// would deadlock.
     static TAKEN: RefCell<Weak<File>> = const { RefCell::new(Weak::new()) };
 }
 
 impl Turn {
-    /// Waits for it.
+    /// Blocks until a permit is free.
     pub fn take() -> Turn {
         if let Some(taken) = TAKEN.with_borrow(Weak::upgrade) {
             return Turn(taken);
@@ -46,7 +46,7 @@ impl Turn {
     }
 }
 
-/// A file that locks are put on. Whoever ends, however that is, gives its locks back.
+/// Opens a lock file. The kernel releases its locks however the process exits.
 fn lock_file(name: &str) -> File {
     let dir: PathBuf = std::env::temp_dir().join("quorate-test-locks");
     std::fs::create_dir_all(&dir).expect("a directory for locks");
@@ -55,14 +55,14 @@ fn lock_file(name: &str) -> File {
     options.open(dir.join(name)).expect("a lock file")
 }
 
-/// A network of loopback addresses, `127.x.y.0/24`, that belongs to this process while it holds it.
+/// A loopback subnet, `127.x.y.0/24`, reserved for this process until dropped.
 pub struct Loopback {
     prefix: String,
     _lock: File,
 }
 
 impl Loopback {
-    /// Takes one that nobody else has.
+    /// Reserves an unused subnet.
     pub fn take() -> Loopback {
         let first = std::process::id();
         for i in 0..40_000u32 {
@@ -71,7 +71,7 @@ impl Loopback {
             let file = lock_file(&prefix);
             // SAFETY: the descriptor is open.
             let locked = unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) };
-            // Whatever an earlier test left behind keeps its addresses.
+            // Skip subnets in which leftover processes of an earlier test still listen.
             let free = (1..=9).all(|host| {
                 [API_PORT, SQL_PORT]
                     .iter()
@@ -84,7 +84,7 @@ impl Loopback {
         panic!("no free network of loopback addresses");
     }
 
-    /// The address of host `n`, from 1.
+    /// Returns the address of host `n`, counted from 1.
     pub fn host(&self, n: usize) -> String {
         format!("{}.{n}", self.prefix)
     }

@@ -1,7 +1,7 @@
-//! A real Chromium, as a person uses it: it opens a page, reads, types and clicks.
+//! Drives a headless Chromium like a user: open a page, read, type and click.
 //!
-//! It is driven over its own debugging pipe (`--remote-debugging-pipe`): messages of JSON that end with a
-//! zero byte. No other program and no port is needed.
+//! It uses the DevTools protocol over `--remote-debugging-pipe` (NUL-terminated JSON messages), so
+//! it needs no driver program and no port.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::fd::AsRawFd as _;
@@ -20,30 +20,30 @@ pub struct Browser {
     pipe: BufReader<UnixStream>,
     session: String,
     last: u64,
-    /// What went wrong within pages: exceptions, and what a policy forbade.
+    /// JavaScript exceptions and security policy violations seen so far.
     pub problems: Vec<String>,
     _profile: tempfile::TempDir,
 }
 
 impl Browser {
-    /// Starts it, and opens a page.
+    /// Starts the browser and opens `url`.
     pub fn open(url: &str) -> Browser {
         let profile = tempfile::tempdir().expect("a directory");
         let (ours, theirs) = UnixStream::pair().expect("a pair of sockets");
         ours.set_read_timeout(Some(SOON)).expect("a timeout");
-        // The one without windows; `CHROMIUM` names another.
+        // Use the headless shell unless `CHROMIUM` names another binary.
         let program = std::env::var_os("CHROMIUM");
         let program = program.unwrap_or_else(|| "chromium-headless-shell".into());
         let mut command = Command::new(&program);
         command.args(["--headless", "--disable-gpu", "--disable-quic", "--no-first-run"]);
         command.args(["--disable-background-networking", "--disable-component-update"]);
         command.args(["--disable-sync", "--disable-dev-shm-usage", "--remote-debugging-pipe"]);
-        // Whatever a page asks for: nothing leaves this machine.
+        // Block all requests that would leave this machine.
         command.args(["--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.*"]);
         command.arg(format!("--user-data-dir={}", profile.path().display()));
-        // SAFETY: it has no conditions.
+        // SAFETY: `geteuid` has no preconditions.
         if unsafe { libc::geteuid() } == 0 {
-            // It does not start as root otherwise.
+            // Chromium refuses to run as root with its sandbox.
             command.arg("--no-sandbox");
         }
         command.arg("about:blank").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
@@ -76,7 +76,7 @@ impl Browser {
         browser
     }
 
-    /// Opens another page.
+    /// Navigates to `url`.
     pub fn go(&mut self, url: &str) {
         self.call("Page.navigate", json!({ "url": url }));
     }
@@ -100,7 +100,7 @@ impl Browser {
             }
             let wrong = match said["method"].as_str() {
                 Some("Runtime.exceptionThrown") => true,
-                // That a node is away is no fault of the page.
+                // Network errors are expected when a node is down.
                 Some("Log.entryAdded") => {
                     let entry = &said["params"]["entry"];
                     entry["level"] == "error" && entry["source"] != "network"
@@ -113,7 +113,7 @@ impl Browser {
         }
     }
 
-    /// The value of an expression of JavaScript in the page.
+    /// Evaluates a JavaScript expression in the page.
     pub fn value(&mut self, expression: &str) -> Value {
         let asked =
             json!({ "expression": expression, "returnByValue": true, "awaitPromise": true });
@@ -131,21 +131,22 @@ impl Browser {
         }
     }
 
-    /// Waits until the page says something.
+    /// Waits until the page contains `text`.
     pub fn sees(&mut self, text: &str) {
         let expression = format!("(document.body?.innerText ?? '').includes({})", json!(text));
         self.until(&format!("the page says {text:?}"), SOON, &expression);
     }
 
-    /// All that the page says.
+    /// Returns the visible text of the page.
     pub fn text(&mut self) -> String {
         self.value("document.body.innerText").as_str().unwrap_or_default().to_owned()
     }
 
-    /// Clicks where this element is, once it is there.
+    /// Waits until the element is clickable, then clicks its center.
     pub fn click(&mut self, selector: &str) {
         let find = format!("document.querySelector({})", json!(selector));
-        // A dialog that is still there would take the click, and so would what the page draws meanwhile.
+        // Check that the element is on top, because a closing dialog or a redraw would swallow the
+        // click.
         let place = format!(
             "(() => {{ const e = {find}; if (!e || e.disabled) return null; \
              e.scrollIntoView({{ block: 'center' }}); const r = e.getBoundingClientRect(); \
@@ -162,7 +163,7 @@ impl Browser {
         }
     }
 
-    /// Types where the focus is.
+    /// Types into the focused element.
     pub fn types(&mut self, text: &str) {
         self.call("Input.insertText", json!({ "text": text }));
     }

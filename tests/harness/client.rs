@@ -1,4 +1,4 @@
-//! Connections to PostgreSQL as clients make them.
+//! PostgreSQL client connections for tests.
 
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,22 +12,19 @@ use crate::address::SQL_PORT;
 use crate::config::SUPERUSER_PASSWORD;
 use crate::node::Node;
 
-/// An ordinary user.
+/// Name of the unprivileged application role.
 pub const APP_USER: &str = "app";
-/// Its password.
 pub const APP_PASSWORD: &str = "an-application-of-tests";
 
-/// Where a server listens.
+/// Host and port of a server.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Endpoint {
-    /// Address.
     pub host: String,
-    /// Port.
     pub port: u16,
 }
 
-/// How an application connects: all hosts, and the first that takes writes, as libpq would with
-/// `target_session_attrs=read-write`.
+/// Returns an application's connection settings for all `endpoints`. With `read_write`, it picks
+/// the first writable host, like `target_session_attrs=read-write` in libpq.
 pub fn application(endpoints: &[Endpoint], read_write: bool) -> Config {
     let mut config = Config::new();
     for endpoint in endpoints {
@@ -41,7 +38,7 @@ pub fn application(endpoints: &[Endpoint], read_write: bool) -> Config {
     config
 }
 
-/// How the superuser connects: through the socket of the node.
+/// Returns the superuser's connection settings, through the node's Unix socket.
 pub fn superuser(node: &Node) -> Config {
     let mut config = Config::new();
     config.host_path(node.socket_dir()).port(SQL_PORT).user("postgres");
@@ -50,19 +47,18 @@ pub fn superuser(node: &Node) -> Config {
     config
 }
 
-/// An open connection, with what the server said beside its answers.
+/// An open connection that collects the server's notices.
 pub struct Conn {
     client: Client,
     notices: Arc<Mutex<Vec<String>>>,
 }
 
 impl Conn {
-    /// Connects.
     pub async fn open(config: &Config) -> Result<Conn, tokio_postgres::Error> {
         let (client, mut connection) = config.connect(NoTls).await?;
         let notices = Arc::new(Mutex::new(Vec::new()));
         let heard = notices.clone();
-        // Ends with the client.
+        // The task exits when the client is dropped.
         tokio::spawn(async move {
             while let Some(Ok(message)) = poll_fn(|cx| connection.poll_message(cx)).await {
                 if let AsyncMessage::Notice(notice) = message {
@@ -74,12 +70,11 @@ impl Conn {
         Ok(Conn { client, notices })
     }
 
-    /// Whether it is known to be broken.
     pub fn is_closed(&self) -> bool {
         self.client.is_closed()
     }
 
-    /// What the server said since the last call.
+    /// Returns the notices received since the last call.
     pub fn take_notices(&self) -> Vec<String> {
         std::mem::take(&mut self.notices.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -107,8 +102,8 @@ impl Conn {
         }
     }
 
-    /// Runs statements that have to succeed soon; returns the first column of the first row, empty
-    /// where there is none.
+    /// Runs statements that must succeed within the timeout. Returns the first column of the first
+    /// row, or an empty string if there is none.
     pub async fn must(&self, sql: &str) -> String {
         let rows = match tokio::time::timeout(SOON, self.rows(sql)).await {
             Ok(rows) => rows.unwrap_or_else(|e| panic!("{sql}: {e:?}")),

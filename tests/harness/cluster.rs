@@ -1,4 +1,4 @@
-//! A whole cluster: nodes, clients, and what an operator sees of it.
+//! A complete test cluster: its nodes, its clients and the operator's view of it.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -18,17 +18,16 @@ use crate::status::Status;
 use crate::writer::{Mode, TABLE, Writer};
 use crate::{HEAL, SOON, hactl_bin, process, until};
 
-/// Where the nodes are.
+/// The network that the nodes are attached to.
 enum Network {
     Loopback(Loopback),
     Private(PrivateNetwork),
 }
 
-/// A running cluster. Dropping it ends every process and removes its directory.
+/// A running cluster. Dropping it kills every process and removes its directory.
 pub struct Cluster {
-    /// The nodes.
     pub nodes: Vec<Node>,
-    /// What clients were told.
+    /// Outcomes of all client writes.
     pub journal: Arc<Journal>,
     name: String,
     dir: PathBuf,
@@ -39,53 +38,52 @@ pub struct Cluster {
     _turn: Turn,
 }
 
-/// What `hactl` answered.
+/// Exit code and output of a `hactl` run.
 #[derive(Debug, Clone)]
 pub struct Hactl {
-    /// Its exit code.
     pub code: i32,
-    /// Standard output.
     pub stdout: String,
-    /// Standard error.
     pub stderr: String,
 }
 
 impl Hactl {
-    /// The answer as JSON.
+    /// Parses stdout as JSON.
     pub fn json(&self) -> Option<serde_json::Value> {
         serde_json::from_str(&self.stdout).ok()
     }
 }
 
 impl Cluster {
-    /// A healthy cluster of nodes on loopback, each with an address of its own.
+    /// Starts a cluster with one loopback address per node and waits until it is healthy.
     pub async fn start(name: &str, options: &Options) -> Cluster {
         let cluster = Cluster::prepare(name, options);
         cluster.bring_up(options).await;
         cluster
     }
 
-    /// The same on networks that can be cut.
+    /// Starts a cluster on a network that can be partitioned and waits until it is healthy.
     pub async fn start_on(name: &str, network: PrivateNetwork, options: &Options) -> Cluster {
         let cluster = Cluster::prepare_on(name, network, options);
         cluster.bring_up(options).await;
         cluster
     }
 
-    /// Directories and configurations for such networks; no process runs yet.
+    /// Creates the directories and configuration files for a partitionable network, without
+    /// starting anything.
     pub fn prepare_on(name: &str, network: PrivateNetwork, options: &Options) -> Cluster {
         let options = Options { nodes: network.count(), ..options.clone() };
         Cluster::lay_out(name, Network::Private(network), &options)
     }
 
-    /// Directories and configurations; no process runs yet.
+    /// Creates the directories and configuration files, without starting anything.
     pub fn prepare(name: &str, options: &Options) -> Cluster {
         Cluster::lay_out(name, Network::Loopback(Loopback::take()), options)
     }
 
     fn lay_out(name: &str, network: Network, options: &Options) -> Cluster {
         let turn = Turn::take();
-        // Short, since paths of Unix sockets are; open, since the user postgres has to get through.
+        // The path must be short because of the limit on Unix socket paths, and accessible to the
+        // `postgres` user.
         let dir = tempfile::Builder::new().prefix("quo-").tempdir_in("/tmp").expect("a directory");
         let dir = dir.keep();
         std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o755)).expect("chmod");
@@ -140,7 +138,7 @@ impl Cluster {
         self.healed().await;
     }
 
-    /// Makes an ordinary user and the table of the writers.
+    /// Creates the application role and the writers' table.
     pub async fn prepare_database(&self) {
         let conn = self.superuser(self.primary().await.index).await;
         let sql = format!(
@@ -152,12 +150,11 @@ impl Cluster {
         conn.must(&sql).await;
     }
 
-    /// Its directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Its networks, where it has some that can be cut.
+    /// Returns the partitionable network. Panics if the cluster is on loopback.
     pub fn network(&self) -> &PrivateNetwork {
         match &self.network {
             Network::Private(network) => network,
@@ -165,9 +162,9 @@ impl Cluster {
         }
     }
 
-    // ---- what an operator sees ----
+    // ---- operator commands ----
 
-    /// `hactl` against all nodes, for whoever runs it himself.
+    /// Builds a `hactl` command for all nodes without running it.
     pub fn hactl_command(&self, arguments: &[&str]) -> Command {
         let endpoints: Vec<String> = self.nodes.iter().map(Node::api).collect();
         let mut command = Command::new(hactl_bin());
@@ -185,10 +182,10 @@ impl Cluster {
         self.hactl_with(arguments, &[]).await
     }
 
-    /// The same with more in its environment.
+    /// Runs `hactl` with additional environment variables.
     ///
     /// A new Raft leader refuses configuration changes until a member has sent it the list of
-    /// parameters. Leadership moves in every test, so that refusal is waited out.
+    /// parameters. Leadership moves in every test, so that refusal is retried.
     pub async fn hactl_with(&self, arguments: &[&str], environment: &[(&str, &str)]) -> Hactl {
         until("the leader knows the parameters", HEAL, || async {
             let answer = self.hactl_once(arguments, environment).await;
@@ -211,8 +208,8 @@ impl Cluster {
         }
     }
 
-    /// Runs a switchover once it would be begun: a leader that was just elected has not heard of
-    /// everybody, and a standby that has just come back may have to catch up.
+    /// Runs a switchover once its dry run passes. A newly elected leader may still lack reports,
+    /// and a standby that just rejoined may have to catch up.
     pub async fn switchover(&self, to: &str) -> Hactl {
         until(&format!("a switchover to {to} would be begun"), HEAL, || async {
             let checked = self.hactl(&["switchover", "--to", to, "--dry-run"]).await;
@@ -230,7 +227,7 @@ impl Cluster {
         .await
     }
 
-    /// Adds a key, once the nodes have told each other that they all know keys.
+    /// Adds an API token, retrying until all nodes are known to support tokens.
     pub async fn key(&self, name: &str, role: &str) -> String {
         until("a key is added", HEAL, || async {
             let added = self.hactl(&["access", "add", name, "--role", role]).await;
@@ -240,12 +237,13 @@ impl Cluster {
         .await
     }
 
-    /// The status, if anybody answers.
+    /// Returns the status, or `None` if no node responds.
     pub async fn status(&self) -> Option<Status> {
         self.hactl(&["--timeout", "3s", "status", "-o", "json"]).await.json().map(Status)
     }
 
-    /// The leader's status, once a newly elected leader has had time to hear from the members.
+    /// Returns the leader's status, once a newly elected leader has had time to receive the
+    /// members' reports.
     pub async fn leaders_status(&self) -> Status {
         until("the leader answers", SOON, || async {
             let status = self.status().await.filter(Status::is_leaders)?;
@@ -254,9 +252,9 @@ impl Cluster {
         .await
     }
 
-    /// Waits until there is one open primary and every other member streams from it, proven and
-    /// counted, according to reports that arrived after the last signal or daemon start. Returns the
-    /// status that says so.
+    /// Waits until there is one open primary and every other member streams from it and counts for
+    /// quorums. Only reports that arrived after the last signal or daemon start are trusted.
+    /// Returns that status.
     pub async fn healed(&self) -> Status {
         let begun = Instant::now();
         let mut why = String::from("nobody answers");
@@ -274,7 +272,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until another epoch than `epoch` is active.
+    /// Waits until an epoch newer than `epoch` is active.
     pub async fn new_epoch(&self, epoch: u64) -> Status {
         until("a newer epoch is active", HEAL, || async {
             let status = self.status().await.filter(Status::is_leaders)?;
@@ -298,26 +296,27 @@ impl Cluster {
         self.member_nodes().iter().find(|n| n.member == member).expect("a member of this cluster")
     }
 
-    /// The node of the open primary.
+    /// Waits for an open primary and returns its node.
     pub async fn primary(&self) -> &Node {
         let look = || async { self.status().await.filter(Status::is_leaders)?.primary() };
         let member = until("there is a primary", HEAL, look).await;
         self.node_of(&member)
     }
 
-    /// The nodes of the others.
+    /// Returns the nodes of all members except the primary.
     pub async fn standbys(&self) -> Vec<&Node> {
         let primary = self.primary().await.index;
         self.member_nodes().iter().filter(|n| n.index != primary).collect()
     }
 
-    /// The node that leads the control plane.
+    /// Returns the node of the Raft leader.
     pub async fn raft_leader(&self) -> &Node {
         let name = self.leaders_status().await.raft_leader().expect("a leader");
         self.nodes.iter().find(|n| n.name == name).expect("a node of this cluster")
     }
 
-    /// The same once it stays: where it is the node of the primary, the control plane moves its leader away.
+    /// Returns the Raft leader's node once it is stable. The control plane moves leadership away
+    /// from the primary's node.
     pub async fn settled_leader(&self) -> &Node {
         until("the leader is not on the primary's node", HEAL, || async {
             let status = self.status().await.filter(Status::is_leaders)?;
@@ -328,7 +327,7 @@ impl Cluster {
         .await
     }
 
-    /// The sentences of the history, oldest first.
+    /// Returns the history events, oldest first.
     pub async fn history(&self) -> Vec<serde_json::Value> {
         let answer = self.hactl(&["history", "-n", "400", "-o", "json"]).await;
         let value = answer.json().unwrap_or_else(|| panic!("{answer:?}"));
@@ -340,7 +339,7 @@ impl Cluster {
 
     // ---- clients ----
 
-    /// The superuser on node `i`, through its socket.
+    /// Connects as the superuser through the Unix socket of node `i`.
     pub async fn superuser(&self, i: usize) -> Conn {
         let config = client::superuser(&self.nodes[i]);
         let what = format!("a connection to {}", self.nodes[i].member);
@@ -348,12 +347,12 @@ impl Cluster {
         until(&what, HEAL, open).await
     }
 
-    /// The member that takes writes of a client which knows only this host.
+    /// Returns the member that accepts writes from a client that knows only `host`.
     pub async fn writes_at(&self, host: &str) -> Option<String> {
         self.answers_at(host, true).await
     }
 
-    /// The member that answers a client which knows only this host.
+    /// Returns the member that serves a client that knows only `host`.
     pub async fn reads_at(&self, host: &str) -> Option<String> {
         self.answers_at(host, false).await
     }
@@ -365,23 +364,23 @@ impl Cluster {
         rows.first()?.first()?.strip_prefix("main/").map(str::to_owned)
     }
 
-    /// Where all members listen.
+    /// Returns the PostgreSQL endpoints of all members.
     pub fn endpoints(&self) -> Vec<Endpoint> {
         self.member_nodes().iter().map(Node::sql).collect()
     }
 
-    /// A client that writes all the time.
+    /// Starts a client that writes continuously.
     pub fn writer(&self, mode: Mode) -> Writer {
         Writer::start(mode, self.endpoints(), self.journal.clone())
     }
 
-    /// One client of each server, which writes whenever that takes writes.
+    /// Starts one client per server, which writes whenever that server accepts writes.
     pub fn probes(&self) -> Vec<Writer> {
         let probe = |n: &Node| Writer::start(Mode::Probe, vec![n.sql()], self.journal.clone());
         self.member_nodes().iter().map(probe).collect()
     }
 
-    /// Waits until so many more rows were acknowledged.
+    /// Waits until `more` additional rows have been acknowledged.
     pub async fn rows_flow(&self, more: usize) {
         let before = self.journal.acknowledged();
         until("rows are acknowledged", HEAL, || async {
@@ -390,20 +389,20 @@ impl Cluster {
         .await;
     }
 
-    /// Heals, stops the writers, and judges every row.
+    /// Waits for a healthy cluster, stops the writers, and verifies every row.
     pub async fn judge(&self, writers: Vec<Writer>, since: Instant) -> Verdict {
         self.healed().await;
         for writer in writers {
             writer.stop().await;
         }
-        // The answer that ended a writer may have come from a primary that is gone since.
+        // A writer's last response may have come from a primary that has failed since.
         self.healed().await;
         let verdict = oracle::judge(self, since).await;
         eprintln!("{}: {verdict:?}", self.name);
         verdict
     }
 
-    // ---- the end ----
+    // ---- teardown ----
 
     fn tell_all(&self) {
         eprintln!("==== {} failed; its directory was {} ====", self.name, self.dir.display());
@@ -429,7 +428,7 @@ impl Cluster {
     }
 }
 
-/// The last lines of a text.
+/// Returns the last `lines` lines of `text`.
 fn tail(text: &str, lines: usize) -> String {
     let all: Vec<&str> = text.lines().collect();
     all[all.len().saturating_sub(lines)..].join("\n")
@@ -443,7 +442,7 @@ impl Drop for Cluster {
         }
         let left = process::kill_directory(&self.dir);
         for node in &self.nodes {
-            // Collects the exit status.
+            // Reap the child.
             let _ = node.ended();
         }
         if !left.is_empty() {
@@ -452,7 +451,7 @@ impl Drop for Cluster {
             assert!(failed, "processes are left");
         }
         if std::env::var_os("QUORATE_TEST_KEEP").is_some() {
-            // Under another name, so that the reaper does not find it.
+            // Rename the directory so that the reaper does not remove it.
             let _ = std::fs::rename(&self.dir, self.dir.with_extension("kept"));
         } else {
             let _ = std::fs::remove_dir_all(&self.dir);

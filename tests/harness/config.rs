@@ -1,4 +1,4 @@
-//! Configuration files of a test cluster.
+//! Generates the configuration files of a test cluster.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -9,28 +9,28 @@ use crate::address::{API_PORT, SQL_PORT};
 
 /// Name of the cluster.
 pub const CLUSTER: &str = "main";
-/// Password of the superuser, who comes through the socket only.
+/// Password of the superuser, which can connect only through the Unix socket.
 pub const SUPERUSER_PASSWORD: &str = "a-superuser-of-tests";
 
-/// The ports of every proxy: to the primary, to standbys, to shared servers, and to whoever can do it.
+/// Proxy port that routes to the primary.
 pub const RW_PORT: u16 = 16_432;
-/// See `RW_PORT`.
+/// Proxy port that routes to standbys.
 pub const RO_PORT: u16 = 16_433;
-/// See `RW_PORT`.
+/// Proxy port with transaction pooling.
 pub const POOL_PORT: u16 = 16_434;
-/// See `RW_PORT`.
+/// Proxy port with read/write splitting.
 pub const AUTO_PORT: u16 = 16_435;
 
-/// What differs from the usual.
+/// Options of a test cluster.
 #[derive(Debug, Clone)]
 pub struct Options {
     /// Name of the control plane.
     pub control_plane: &'static str,
-    /// How many nodes, each with a controller and a member.
+    /// Number of nodes. By default each has a controller and a member.
     pub nodes: usize,
-    /// How many of the last of them only vote.
+    /// Number of nodes, counted from the last, that only vote and have no member.
     pub witnesses: usize,
-    /// Whether the witnesses are all the controllers that there are: nodes with a member have none.
+    /// Whether only the witnesses are controllers, so that member nodes have none.
     pub apart: bool,
     /// Lines for `[cluster.parameters]`.
     pub parameters: Vec<String>,
@@ -44,11 +44,12 @@ pub struct Options {
     pub data_dir: &'static str,
     /// Whether each node has a proxy.
     pub proxies: bool,
-    /// Whether the ways into PostgreSQL that only tests need are made: an ordinary user and a table.
+    /// Whether to create the application role and the writers' table.
     pub prepared: bool,
     /// Names of the members, one letter each.
     pub member_names: &'static str,
-    /// Whether the daemons and `hactl` run where the directories of other clusters are empty.
+    /// Whether the daemons and `hactl` run in a mount namespace that hides the directories of other
+    /// clusters.
     pub isolated: bool,
 }
 
@@ -81,7 +82,7 @@ impl Options {
     }
 }
 
-/// Lines for `[timing]` with which the lease outlasts a restart of the daemon on a slow machine.
+/// Returns `[timing]` lines with a lease that outlasts a daemon restart on a slow machine.
 pub fn restart_timing() -> Vec<String> {
     vec!["ttl_ms = 10000".to_owned(), "suspect_ms = 8000".to_owned()]
 }
@@ -96,7 +97,8 @@ pub fn node_name(i: usize) -> String {
     format!("n{}", i + 1)
 }
 
-/// Writes secrets and one configuration a node into `dir`; `hosts` has an address for each.
+/// Writes the secrets and one configuration file per node into `dir`. `hosts` has the address of
+/// each node.
 pub fn write(dir: &Path, hosts: &[String], options: &Options) {
     let secret: String = random(32).iter().map(|b| format!("{b:02x}")).collect();
     put(&dir.join("secret"), &secret, 0o600);
@@ -106,7 +108,7 @@ pub fn write(dir: &Path, hosts: &[String], options: &Options) {
     }
 }
 
-/// Writes a file with a mode.
+/// Writes a file and sets its mode.
 pub fn put(path: &Path, content: &str, mode: u32) {
     fs::write(path, content).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("chmod");
@@ -120,7 +122,7 @@ fn random(count: usize) -> Vec<u8> {
     bytes
 }
 
-/// What gives a node or a host of its own a proxy.
+/// Returns the `[proxy]` section for a node or a standalone proxy host.
 pub fn proxy_section() -> String {
     format!(
         "\n[proxy]\n[[proxy.cluster]]\nname = \"{CLUSTER}\"\nrw_port = {RW_PORT}\nro_port = {RO_PORT}\n\
@@ -128,7 +130,7 @@ pub fn proxy_section() -> String {
     )
 }
 
-/// The section of times, where a test asks for others than the usual.
+/// Returns the `[timing]` section, or nothing if the test uses the defaults.
 fn timing(options: &Options) -> String {
     match options.timing.is_empty() {
         true => String::new(),
@@ -136,7 +138,7 @@ fn timing(options: &Options) -> String {
     }
 }
 
-/// The configuration of node `i`.
+/// Returns the configuration file of node `i`.
 pub fn text(i: usize, hosts: &[String], options: &Options) -> String {
     let (node, member, host) = (node_name(i), options.member_name(i), &hosts[i]);
     let count = hosts.len() - options.witnesses;

@@ -1,4 +1,4 @@
-//! File systems of a bounded size, that can be full or stand still.
+//! Small file systems that tests can fill up or freeze.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -9,11 +9,11 @@ use std::time::Duration;
 
 const BLOCK: usize = 64 << 10;
 
-/// One in memory. Dropping it takes it away.
+/// A size-limited tmpfs that is unmounted on drop.
 pub struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// Mounts one with so many MiB; `None` where the machine does not permit that.
+    /// Mounts a tmpfs of `mib` MiB. Returns `None` if mounting is not permitted.
     pub fn mount(at: &Path, mib: u32) -> Option<SmallDisk> {
         std::fs::create_dir_all(at).expect("a directory");
         let mut command = Command::new("mount");
@@ -22,17 +22,17 @@ impl SmallDisk {
         command.status().is_ok_and(|s| s.success()).then(|| SmallDisk(at.to_path_buf()))
     }
 
-    /// Bytes that are free.
+    /// Returns the free space in bytes.
     pub fn free(&self) -> u64 {
         free(&self.0)
     }
 
-    /// An operator's file grows until so many bytes are left, or until nothing is.
+    /// Grows a ballast file until only `left` bytes are free.
     pub fn fill_to(&self, left: u64) {
         fill_to(&self.0, left);
     }
 
-    /// The operator removes it.
+    /// Removes the ballast file.
     pub fn empty(&self) {
         empty(&self.0);
     }
@@ -40,19 +40,19 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // At once, whoever still uses it: the processes are ended after it.
+        // Unmount lazily, because the processes that use it are killed later.
         let _ = Command::new("umount").arg("-l").arg(&self.0).status();
     }
 }
 
-/// One in a file, which can be made to stand still: every write to it waits, reads go on.
+/// A loop-mounted file system that can be frozen: writes block while reads continue.
 pub struct HangingDisk {
     at: PathBuf,
-    /// Lets it go on and takes it away, also where this process is killed.
+    /// Process that thaws and unmounts the file system, even if this process is killed.
     keeper: Child,
 }
 
-/// Waits for the end of its standard input.
+/// Cleanup script, which first waits for EOF on stdin.
 const KEEPER: &str = r#"
 cat >/dev/null
 fsfreeze -u "$1" 2>/dev/null
@@ -60,7 +60,7 @@ umount -l "$1"
 "#;
 
 impl HangingDisk {
-    /// A file system in `image`, mounted; `None` where the machine does not permit that.
+    /// Creates a file system in `image` and mounts it. Returns `None` if that is not permitted.
     pub fn mount(image: &Path, at: &Path) -> Option<HangingDisk> {
         use std::os::unix::process::CommandExt;
         std::fs::create_dir_all(at).expect("a directory");
@@ -88,17 +88,16 @@ impl HangingDisk {
         Some(HangingDisk { at: at.to_path_buf(), keeper })
     }
 
-    /// From now on it stands still.
+    /// Blocks all writes until thawed.
     pub fn freeze(&self) {
         assert!(run(Command::new("fsfreeze").arg("-f").arg(&self.at)), "it stands still");
     }
 
-    /// It goes on.
     pub fn thaw(&self) {
         assert!(run(Command::new("fsfreeze").arg("-u").arg(&self.at)), "it goes on");
     }
 
-    /// Has every write wait for up to `delay`, until the answer is dropped.
+    /// Delays every write by up to `delay` until the returned guard is dropped.
     pub fn stutter(&self, delay: Duration) -> Stutter {
         let (at, (goes_on, ends)) = (self.at.clone(), mpsc::channel());
         let thread = std::thread::spawn(move || {
@@ -111,12 +110,12 @@ impl HangingDisk {
         Stutter(Some((goes_on, thread)))
     }
 
-    /// An operator's file takes all that is free.
+    /// Fills all free space with a ballast file.
     pub fn fill(&self) {
         fill_to(&self.at, 0);
     }
 
-    /// The operator removes it.
+    /// Removes the ballast file.
     pub fn empty(&self) {
         empty(&self.at);
     }
@@ -129,7 +128,7 @@ impl Drop for HangingDisk {
     }
 }
 
-/// Keeps a disk slow.
+/// Keeps a disk slow until dropped.
 pub struct Stutter(Option<(mpsc::Sender<()>, JoinHandle<()>)>);
 
 impl Drop for Stutter {
@@ -170,7 +169,7 @@ fn fill_to(at: &Path, left: u64) {
     }
     if left == 0 {
         while file.write_all(&block).is_ok() {}
-        // The last bytes of the last block too.
+        // Fill the rest of the last block too.
         while file.write_all(&block[..512]).is_ok() {}
     }
 }

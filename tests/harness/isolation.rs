@@ -8,7 +8,8 @@ use std::path::Path;
 use std::process::Command;
 use std::ptr::null;
 
-/// Runs `command` where the directory of every test cluster is empty and read-only, except the one that contains `own`.
+/// Makes `command` run in a mount namespace in which the directory of every test cluster is empty
+/// and read-only, except the one that contains `own`.
 pub fn isolate(command: &mut Command, own: Option<&Path>) {
     let entries = std::fs::read_dir("/tmp").expect("/tmp").flatten().map(|entry| entry.path());
     let is_cluster = |dir: &Path| {

@@ -1,36 +1,34 @@
-//! What clients were told about the rows that they wrote.
+//! Records the outcome that clients saw for each row they wrote.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// What became of a row, as far as its client knows.
+/// Outcome of a write as seen by its client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     /// The commit was acknowledged, without any notice.
     Acknowledged {
-        /// By which epoch: the timeline of the server that answered.
+        /// Timeline of the server that acknowledged the commit.
         epoch: u64,
-        /// By whom: the server's `cluster_name`.
+        /// The `cluster_name` of that server.
         server: String,
     },
-    /// The server refused it, or it was never sent: it is not there.
+    /// The write was refused or never sent, so the row must not exist.
     Refused(String),
-    /// It was sent and no clear answer came. It may be there or not.
+    /// The write was sent but got no definite response, so the row may or may not exist.
     Unknown(String),
 }
 
-/// One row.
+/// One attempt to write a row.
 #[derive(Debug, Clone)]
 pub struct Entry {
-    /// Its identity.
     pub id: i64,
-    /// When it was begun: before it was sent.
+    /// Time just before the write was sent.
     pub begun: Instant,
-    /// When the answer was there.
+    /// Time at which the response arrived.
     pub ended: Instant,
-    /// The answer.
     pub outcome: Outcome,
 }
 
@@ -43,37 +41,36 @@ impl Entry {
     }
 }
 
-/// All rows of all writers of a cluster.
+/// The writes of all writers of a cluster.
 #[derive(Default)]
 pub struct Journal {
     entries: Mutex<Vec<Entry>>,
     next: AtomicI64,
-    /// How many writers write now.
+    /// Number of active writers.
     pub(super) writers: AtomicUsize,
 }
 
 impl Journal {
-    /// A number that no row has had.
+    /// Returns a new unique row ID.
     pub fn next_id(&self) -> i64 {
         self.next.fetch_add(1, Ordering::SeqCst)
     }
 
-    /// Notes what became of a row.
     pub fn note(&self, entry: Entry) {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner).push(entry);
     }
 
-    /// Everything so far.
+    /// Returns a copy of all entries.
     pub fn entries(&self) -> Vec<Entry> {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// How many rows were acknowledged.
+    /// Returns the number of acknowledged rows.
     pub fn acknowledged(&self) -> usize {
         self.entries().iter().filter(|e| e.epoch().is_some()).count()
     }
 
-    /// Of how many rows nothing is known.
+    /// Returns the number of rows with an unknown outcome.
     pub fn unknown(&self) -> usize {
         self.entries().iter().filter(|e| matches!(e.outcome, Outcome::Unknown(_))).count()
     }
@@ -83,7 +80,7 @@ impl Journal {
         self.entries().iter().filter_map(Entry::epoch).max().unwrap_or(0)
     }
 
-    /// When the first row of an epoch above `epoch` was acknowledged.
+    /// Returns the time of the first acknowledgment in an epoch above `epoch`.
     pub fn first_above(&self, epoch: u64) -> Option<Instant> {
         self.entries()
             .iter()
@@ -103,9 +100,9 @@ impl Journal {
         times.windows(2).map(|w| w[1] - w[0]).max().unwrap_or_default()
     }
 
-    /// Whether two servers acknowledged writes at one time. Looks for a row of an epoch that was
-    /// begun after a newer epoch had acknowledged one; rows that were on their way when the newer
-    /// one began may end later. Also no two servers may ever acknowledge rows of one epoch.
+    /// Detects split brain and describes it. A violation is an acknowledged write that started
+    /// after a newer epoch had acknowledged one, or two servers acknowledging writes in the same
+    /// epoch. Writes that were already in flight may complete later.
     pub fn second_writer(&self) -> Option<String> {
         let mut entries = self.entries();
         entries.retain(|e| e.epoch().is_some());

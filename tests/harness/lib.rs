@@ -1,13 +1,14 @@
-//! What tests and benchmarks of whole nodes share: real daemons, real PostgreSQL, real clients.
+//! Shared support for tests and benchmarks of whole nodes, with real daemons, PostgreSQL servers
+//! and clients.
 //!
-//! Owns the processes that it starts: they are ended by their number when a [`Cluster`] is
-//! dropped, also after a panic, and by a reaper of its own where the test itself is killed. It
-//! knows the product only as an operator does: configuration files, programs, `hactl -o json`,
-//! PostgreSQL. So it imports nothing of the library, and benchmarks may include it by path.
+//! Started processes are killed by PID when a [`Cluster`] is dropped, also after a panic, or by a
+//! reaper process if the test itself is killed. The product is driven as an operator would: through
+//! configuration files, binaries, `hactl -o json` and PostgreSQL. Benchmarks include this module by
+//! path.
 
 // Tests of real processes wait in real time, on the real machine.
 #![allow(clippy::disallowed_methods)]
-// Every test uses a part of it, and a benchmark another.
+// Each test and benchmark uses only a part of this module.
 #![allow(dead_code, unused_imports)]
 
 mod address;
@@ -57,31 +58,32 @@ pub use status::{MemberStatus, Status};
 pub use tree::Tree;
 pub use writer::{Mode, Writer};
 
-/// Longest wait for a state that a healthy product reaches in seconds. It only bounds a test that
+/// Timeout for a state that a healthy cluster reaches within seconds. It only bounds a test that
 /// would hang.
 pub const HEAL: Duration = Duration::from_secs(90);
-/// Longest wait for something small.
+/// Timeout for a single small step.
 pub const SOON: Duration = Duration::from_secs(30);
 
-/// The daemon that is tested: `HANODE_BIN` where it is set, else the one that was built.
+/// Returns the path of the daemon under test: `HANODE_BIN` if set, otherwise the built binary.
 pub fn hanode_bin() -> &'static str {
     static PATH: OnceLock<String> = OnceLock::new();
     PATH.get_or_init(|| program("HANODE_BIN", "hanode"))
 }
 
-/// The tool that is tested: `HACTL_BIN` where it is set, else the one that was built.
+/// Returns the path of the CLI under test: `HACTL_BIN` if set, otherwise the built binary.
 pub fn hactl_bin() -> &'static str {
     static PATH: OnceLock<String> = OnceLock::new();
     PATH.get_or_init(|| program("HACTL_BIN", "hactl"))
 }
 
-/// The directory of the programs of PostgreSQL that are tested, where `PGBIN` names one: any other
-/// major version than the installed one.
+/// Returns the directory in `PGBIN`, which selects a PostgreSQL major version other than the
+/// installed one.
 pub fn given_bin_dir() -> Option<PathBuf> {
     std::env::var_os("PGBIN").map(PathBuf::from)
 }
 
-/// A program of PostgreSQL: of `PGBIN`, or else of the newest version below `/usr/lib/postgresql`.
+/// Returns the path of a PostgreSQL program, from `PGBIN` or else from the newest version in
+/// `/usr/lib/postgresql`.
 pub fn postgres_program(name: &str) -> PathBuf {
     let newest = || {
         let versions = std::fs::read_dir("/usr/lib/postgresql").expect("PostgreSQL, or PGBIN set");
@@ -97,7 +99,7 @@ fn program(variable: &str, name: &str) -> String {
     std::env::var(variable).unwrap_or_else(built)
 }
 
-/// Asks again and again until the answer is there; panics with `what` after `limit`.
+/// Polls until the closure returns a value. Panics with `what` after `limit`.
 pub async fn until<T, F>(what: &str, limit: Duration, mut look: impl FnMut() -> F) -> T
 where
     F: Future<Output = Option<T>>,
@@ -109,13 +111,13 @@ where
             return found;
         }
         assert!(begun.elapsed() < limit, "waited {limit:?} in vain: {what}");
-        // What costs much, such as a run of `hactl`, is not asked without a break.
+        // Pause longer after expensive checks, such as a run of `hactl`.
         let pause = asked.elapsed().clamp(Duration::from_millis(20), Duration::from_millis(200));
         tokio::time::sleep(pause).await;
     }
 }
 
-/// The same for something that is seen without waiting.
+/// Polls a synchronous closure until it returns a value. Panics with `what` after `limit`.
 pub async fn until_seen<T>(what: &str, limit: Duration, mut look: impl FnMut() -> Option<T>) -> T {
     until(what, limit, || std::future::ready(look())).await
 }

@@ -1,7 +1,7 @@
-//! A long line between a node and the others: whatever is on it takes its time.
+//! Injects network latency between one node and the others.
 //!
-//! The kernel here may have no such thing itself. So the node's end of its cable is taken out of the common bridge, and
-//! frames are carried between both by threads that hold them back, in their order.
+//! The kernel may lack netem. So the node's veth interface is removed from the shared bridge, and
+//! threads relay its frames through two TAP devices, delayed and in order.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -17,16 +17,16 @@ use std::time::{Duration, Instant};
 use crate::nemesis::Draw;
 use crate::net::{ip, rejoin};
 
-/// Longer than any frame: the kernel cuts larger ones up for such a device.
+/// Buffer size in bytes. The kernel segments larger frames for a TAP device.
 const FRAME_MAX: usize = 4096;
-/// So many frames are on the way. More are lost, as on a real line.
+/// Maximum number of frames in flight. Further frames are dropped, as on a real link.
 const ON_THE_WAY_MAX: usize = 10_000;
-/// How often is looked whether it is over.
+/// Interval between checks of the stop flag.
 const LOOK: Duration = Duration::from_millis(20);
-/// Layer 2, without the kernel's own header.
+/// Layer 2, without the packet information header.
 const MODE: i16 = (libc::IFF_TAP | libc::IFF_NO_PI) as i16;
 
-/// Holds back what a node sends and hears, until it is dropped.
+/// Delays a node's traffic in both directions until dropped.
 pub struct LongLine {
     node: usize,
     is_over: Arc<AtomicBool>,
@@ -34,13 +34,15 @@ pub struct LongLine {
 }
 
 impl LongLine {
-    /// Each frame takes `delay`, and up to `jitter` more. Both directions do. To be called in the test's own network.
+    /// Delays each frame in both directions by `delay` plus up to `jitter`. Must be called in the
+    /// test's network namespace.
     pub fn lay(node: usize, delay: Duration, jitter: Duration) -> Result<LongLine, String> {
-        // There is one at a time.
+        // A node can have only one such link at a time.
         let (near, far) = (tap(&format!("near{node}"))?, tap(&format!("far{node}"))?);
         let is_over = Arc::new(AtomicBool::new(false));
         let mut line = LongLine { node, is_over, carriers: Vec::new() };
-        // A bridge of its own for the cable. It answers nobody itself: the test's own address is on the other one.
+        // The node's interface gets its own bridge. That bridge must not answer ARP, because the
+        // test's address is on the shared one.
         ip(&format!("link add line{node} type bridge"))?;
         ip(&format!("link set line{node} arp off"))?;
         for port in [format!("near{node}"), format!("v{node}")] {
@@ -67,12 +69,12 @@ impl Drop for LongLine {
             let _ = carrier.join();
         }
         rejoin(self.node);
-        // It is not there if the line was never whole.
+        // The bridge does not exist if the setup failed early.
         let _ = ip(&format!("link del line{}", self.node));
     }
 }
 
-/// Carries frames one way until it is over.
+/// Relays frames in one direction until stopped.
 fn carry(from: &File, to: &File, times: (Duration, Duration, Draw), is_over: &AtomicBool) {
     let (delay, jitter, mut draw) = times;
     let mut on_the_way: VecDeque<(Instant, Vec<u8>)> = VecDeque::new();
@@ -85,7 +87,7 @@ fn carry(from: &File, to: &File, times: (Duration, Duration, Draw), is_over: &At
                 Ok(length) if on_the_way.len() < ON_THE_WAY_MAX => {
                     let more = draw.below(jitter.as_micros() as u64 + 1);
                     let at = Instant::now() + delay + Duration::from_micros(more);
-                    // None overtakes another.
+                    // Preserve the order of frames.
                     let at = on_the_way.back().map_or(at, |(last, _)| at.max(*last));
                     on_the_way.push_back((at, frame[..length].to_vec()));
                 }
@@ -96,35 +98,35 @@ fn carry(from: &File, to: &File, times: (Duration, Duration, Draw), is_over: &At
         }
         while on_the_way.front().is_some_and(|(at, _)| *at <= Instant::now()) {
             let Some((_, frame)) = on_the_way.pop_front() else { break };
-            // What has no room is lost.
+            // A frame that does not fit is dropped.
             let _ = (&mut &*to).write(&frame);
         }
     }
 }
 
-/// Waits for a frame, but no longer than this.
+/// Waits for a frame, for at most `longest`.
 fn wait(device: &File, longest: Duration) {
     let mut asked = libc::pollfd { fd: device.as_raw_fd(), events: libc::POLLIN, revents: 0 };
     let longest = libc::timespec {
         tv_sec: longest.as_secs() as libc::time_t,
         tv_nsec: libc::c_long::from(longest.subsec_nanos()),
     };
-    // SAFETY: both live for the call, and one descriptor is given.
+    // SAFETY: both structs outlive the call, and the count matches the one descriptor.
     unsafe { libc::ppoll(&raw mut asked, 1, &raw const longest, std::ptr::null()) };
 }
 
-/// A network device whose other end is this file. It goes with it.
+/// Creates a TAP device, which is removed when the returned file is closed.
 fn tap(name: &str) -> Result<File, String> {
     let mut options = File::options();
     let options = options.read(true).write(true).custom_flags(libc::O_NONBLOCK);
     let file = options.open("/dev/net/tun").map_err(|e| format!("/dev/net/tun: {e}"))?;
-    // SAFETY: zeros are a valid request.
+    // SAFETY: a zeroed `ifreq` is valid.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     for (to, from) in request.ifr_name.iter_mut().zip(name.bytes()) {
         *to = from as libc::c_char;
     }
     request.ifr_ifru.ifru_flags = MODE;
-    // SAFETY: the request lives for the call, and has the name and the mode that it asks for.
+    // SAFETY: the request outlives the call and has the name and flags that `TUNSETIFF` reads.
     match unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) } {
         0 => Ok(file),
         _ => Err(format!("{name}: {}", std::io::Error::last_os_error())),

@@ -1,7 +1,8 @@
-//! Clients that append to lists and read them, in transactions: what they were told has one order, or somebody lied.
+//! List-append workload: clients append to and read lists in transactions, and the results must fit
+//! a single order.
 //!
-//! Each value is appended once. So a list that was read tells the order of all appends before it, and whoever reads
-//! later has to see that and more.
+//! Each value is appended once. So a read reveals the order of all earlier appends, and every later
+//! read must extend it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -13,26 +14,26 @@ use crate::client::{APP_USER, Conn, Endpoint, application};
 use crate::cluster::Cluster;
 use crate::nemesis::Draw;
 
-/// How often a client begins a transaction.
+/// Interval between the transactions of one client.
 const EVERY: Duration = Duration::from_millis(50);
-/// How long it waits for a connection, and for an answer.
+/// Timeouts for connecting and for a response.
 const CONNECT: Duration = Duration::from_secs(3);
 const ANSWER: Duration = Duration::from_secs(5);
-/// So many lists are in use at a time, and each for so many values.
+/// Number of lists in use at a time, and the number of values for which each is used.
 const LISTS: u64 = 4;
 const VALUES: u64 = 100;
 
 const TABLE: &str = "CREATE TABLE q_lists (k bigint PRIMARY KEY, v bigint[] NOT NULL)";
 
-/// A part of a transaction.
+/// One operation of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Part {
     Append(u64, u64),
-    /// With what was read, once that is known.
+    /// A read, with its result once known.
     Read(u64, Option<Vec<u64>>),
 }
 
-/// What its client knows of a transaction.
+/// Outcome of a transaction as seen by its client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum End {
     Done,
@@ -49,17 +50,17 @@ struct Transaction {
     end: End,
 }
 
-/// What was told fits.
+/// Statistics of a history that passed the check.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Fit {
-    /// Transactions that were acknowledged.
+    /// Number of acknowledged transactions.
     pub done: usize,
-    /// Values that somebody read and that are gone, of appends that were never acknowledged: PostgreSQL shows a commit
-    /// whose session was ended while it waited for standbys.
+    /// Number of values that were read and later lost, all from unacknowledged appends. PostgreSQL
+    /// makes a commit visible if its session is terminated while it waits for standbys.
     pub vanished: usize,
 }
 
-/// The clients, and what they were told.
+/// The running clients and their recorded transactions.
 pub struct Lists {
     told: Arc<Mutex<Vec<Transaction>>>,
     stop: Arc<AtomicBool>,
@@ -68,7 +69,7 @@ pub struct Lists {
 }
 
 impl Lists {
-    /// Starts so many clients.
+    /// Starts `count` clients.
     pub async fn start(cluster: &Cluster, count: usize, seed: u64) -> Lists {
         let conn = cluster.superuser(cluster.primary().await.index).await;
         conn.must(&format!("{TABLE}; GRANT ALL ON q_lists TO {APP_USER}")).await;
@@ -88,7 +89,7 @@ impl Lists {
         Lists { told: Arc::clone(&told), stop, clients, begun: Instant::now() }
     }
 
-    /// Ends the clients after what is under way.
+    /// Stops the clients after their current transactions.
     pub async fn stop(&mut self) {
         self.stop.store(true, Ordering::SeqCst);
         for client in self.clients.drain(..) {
@@ -96,8 +97,8 @@ impl Lists {
         }
     }
 
-    /// Whether everything that was told fits with one order, and with what is in the cluster now; else what does not
-    /// fit. The cluster has to be healed, and the clients stopped.
+    /// Checks that all results fit one order and the current table contents, and otherwise
+    /// describes the violation. The cluster must be healthy and the clients stopped.
     pub async fn judge(&self, cluster: &Cluster) -> Result<Fit, String> {
         let conn = cluster.superuser(cluster.primary().await.index).await;
         let rows = conn.rows("SELECT k, array_to_string(v, ' ') FROM q_lists").await;
@@ -107,7 +108,7 @@ impl Lists {
         judge(&self.told.lock().unwrap_or_else(PoisonError::into_inner), &last)
     }
 
-    /// Everything as Elle reads it (a checker of histories, for `--model list-append`).
+    /// Returns the history in the input format of the Elle checker (`--model list-append`).
     pub fn history(&self) -> String {
         let told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
         let nanos = |at: Instant| at.saturating_duration_since(self.begun).as_nanos();
@@ -163,9 +164,9 @@ fn numbers(text: &str) -> Vec<u64> {
     text.split_ascii_whitespace().map(number).collect()
 }
 
-/// `last`: the lists at the end of all.
+/// Checks the transactions against `last`, the final contents of the lists.
 fn judge(told: &[Transaction], last: &BTreeMap<u64, Vec<u64>>) -> Result<Fit, String> {
-    // Where each value is in its list at the end.
+    // Final index of each value in its list.
     let mut places: BTreeMap<u64, usize> = BTreeMap::new();
     for (list, values) in last {
         for (at, value) in values.iter().enumerate() {
@@ -190,9 +191,9 @@ fn judge(told: &[Transaction], last: &BTreeMap<u64, Vec<u64>>) -> Result<Fit, St
             }
         }
     }
-    // By list: how long it was known to be, and since when.
+    // For each list, the lengths it is known to have had, and since when.
     let mut known: BTreeMap<u64, Vec<(Instant, usize)>> = BTreeMap::new();
-    // When each read began, and how much of its list it has seen.
+    // Each read with the length that it saw.
     let mut reads = Vec::new();
     let mut fit = Fit::default();
     for transaction in told.iter().filter(|transaction| transaction.end == End::Done) {
@@ -241,7 +242,7 @@ struct Client {
     number: usize,
     endpoints: Vec<Endpoint>,
     told: Arc<Mutex<Vec<Transaction>>>,
-    /// The next value, and with it the lists that are in use.
+    /// Counter for the next value, which also selects the lists in use.
     values: Arc<AtomicU64>,
     draw: Draw,
 }
@@ -303,7 +304,7 @@ impl Client {
         let answer = tokio::time::timeout(ANSWER, conn.rows(&sql)).await;
         let ended = Instant::now();
         let end = match answer {
-            // A notice says that a commit was not waited for.
+            // A notice means that the commit did not wait for standbys.
             Ok(Ok(_)) if !conn.take_notices().is_empty() => End::Unknown,
             Ok(Ok(rows)) => {
                 let reads = parts.iter_mut().filter_map(|part| match part {
@@ -316,7 +317,8 @@ impl Client {
                 End::Done
             }
             Ok(Err(error)) if error.as_db_error().is_some_and(|e| e.severity() == "ERROR") => {
-                // Refused in any case: if this fails, the connection is of no use any more.
+                // The transaction failed either way. If the rollback fails too, the connection is
+                // unusable.
                 let _ = tokio::time::timeout(ANSWER, conn.rows("ROLLBACK")).await;
                 End::Refused
             }
@@ -353,7 +355,7 @@ mod tests {
         type Case = (&'static str, Vec<(u64, u64, Part, End)>, &'static [u64]);
         let table: [Case; 10] = [
             ("", vec![(0, 1, append(7), Done), (2, 3, read(&[7]), Done)], &[7]),
-            // Both at the same time: either order will do.
+            // Concurrent transactions may have either order.
             ("", vec![(0, 5, append(7), Done), (2, 3, read(&[]), Done)], &[7]),
             ("", vec![(0, 1, append(7), Unknown), (0, 1, append(8), Unknown)], &[8]),
             ("", vec![(0, 1, append(7), Unknown), (2, 3, read(&[7]), Done)], &[8]),

@@ -1,6 +1,7 @@
-//! Faults of real machines and of the people beside them, each with its end.
+//! Fault injection for real clusters: process, network, machine and operator faults.
 //!
-//! `strike` begins one on a node, and says how it ends; `plan` draws many from a seed.
+//! `strike` starts a fault on a node and returns a handle that ends it. `plan` generates a schedule
+//! of faults from a seed.
 
 mod degraded;
 mod plan;
@@ -14,21 +15,20 @@ pub use strike::{Struck, strike};
 
 macro_rules! faults {
     ($($name:ident: $text:literal,)*) => {
-        /// What goes wrong, or is done.
+        /// A fault or an operator action.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         #[allow(missing_docs)] // their texts say it
         pub enum Fault { $($name,)* }
 
         impl Fault {
-            /// All of them.
             pub const ALL: &'static [Fault] = &[$(Fault::$name,)*];
 
-            /// In words.
+            /// Returns a description of the fault.
             pub fn text(self) -> &'static str {
                 match self { $(Fault::$name => $text,)* }
             }
 
-            /// Whether it needs a disk that is made for it.
+            /// Checks whether the fault needs a dedicated test disk.
             pub fn is_of_disk(self) -> bool {
                 matches!(self, Fault::DiskFull | Fault::DiskHangs | Fault::DiskSlow)
             }
@@ -37,7 +37,7 @@ macro_rules! faults {
 }
 
 faults! {
-    // Processes end.
+    // Process exits.
     PostmasterKilled: "the postmaster is killed",
     PostmasterInterrupted: "PostgreSQL is stopped past the daemon",
     BackendKilled: "a client's backend is killed",
@@ -53,7 +53,7 @@ faults! {
     DaemonGone: "the daemon is killed and stays away",
     PowerLost: "the node loses its power",
     NodeStopped: "the node is stopped in order",
-    // Processes stand still.
+    // Frozen processes.
     PostmasterFrozen: "the postmaster stands still",
     WalsendersFrozen: "the walsenders stand still",
     WalreceiverFrozen: "the walreceiver stands still",
@@ -64,7 +64,7 @@ faults! {
     GuardFrozen: "the guard stands still",
     DaemonFrozen: "the daemon stands still",
     NodeFrozen: "the whole node stands still",
-    // Networks.
+    // Network faults.
     Unplugged: "the node is unplugged",
     CutFromPeers: "the node is cut from its peers, not from clients",
     LinkCut: "one link between two nodes is cut",
@@ -80,7 +80,7 @@ faults! {
     RepliesSlow: "every round trip to the node takes 0.45 s",
     ReplicationBlocked: "no standby reaches the primary for half a minute",
     ConnectionsReset: "connections to the node's PostgreSQL are reset",
-    // The machine.
+    // Machine faults.
     ProcessorsBusy: "other programs take the processors",
     DiskBusy: "another program writes and syncs all the time",
     DiskFull: "the disk of the node is full",
@@ -94,7 +94,7 @@ faults! {
     ClockSet: "the clock of the node is set",
     StoreDamaged: "the node's Raft store is damaged, and an operator replaces it",
     DataLost: "a member's data is gone",
-    // Clients and people.
+    // Clients and operators.
     ConnectionsTaken: "clients take all connections",
     SessionsEnded: "all sessions are ended by pg_terminate_backend",
     TableLocked: "a session locks the table and does nothing",
@@ -113,12 +113,13 @@ faults! {
 }
 
 impl Fault {
-    /// Whether it leaves a standby without WAL that was acknowledged in its name.
+    /// Checks whether the fault leaves a standby without WAL that it acknowledged.
     pub fn removes_a_witness(self) -> bool {
         matches!(self, Fault::WalDamaged | Fault::MemberReverted | Fault::StandbyCloned)
     }
 
-    /// Whether it takes away for good what others may need: only a cluster that is whole bears it.
+    /// Checks whether the fault permanently destroys data that others may need, so that only a
+    /// fully healthy cluster tolerates it.
     pub fn is_grave(self) -> bool {
         self.removes_a_witness()
             || matches!(self, Fault::ReplicationBlocked | Fault::ControllerReverted)

@@ -1,8 +1,8 @@
-//! A network of its own for each node, to be cut at will.
+//! Gives each node its own network namespace, so that tests can partition them.
 //!
-//! The test's thread moves into a new network namespace with a bridge; every node gets another,
-//! tied to the bridge by a pair of virtual interfaces. All of them are anonymous: they end with
-//! the processes in them, whatever happens to the test.
+//! The test's thread enters a new namespace with a bridge. Each node gets another namespace,
+//! attached to the bridge by a veth pair. All namespaces are anonymous, so they disappear with
+//! their processes however the test exits.
 
 use std::fs::File;
 use std::future::Future;
@@ -10,23 +10,23 @@ use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-/// The test's own address.
+/// Address of the test itself, on the bridge.
 const SWITCH: &str = "10.99.0.254";
 
-/// The networks of a test cluster.
+/// The network namespaces of a test cluster.
 pub struct PrivateNetwork {
     namespaces: Vec<File>,
 }
 
 impl PrivateNetwork {
-    /// Runs `test` in a network of `count` nodes; where the machine does not permit that, says so
-    /// and runs nothing. Returns whether it ran.
+    /// Runs `test` in a network of `count` nodes, or skips it if namespaces are not permitted.
+    /// Returns whether it ran.
     pub fn run<F>(count: usize, test: impl FnOnce(PrivateNetwork) -> F + Send + 'static) -> bool
     where
         F: Future<Output = ()>,
     {
-        // A thread of its own: what it does to its namespace must not outlive the test. The
-        // runtime's threads are its children and share what it has.
+        // Use a dedicated thread, because its namespace must not outlive the test. The runtime's
+        // threads inherit the namespace.
         let thread = std::thread::spawn(move || {
             let network = match PrivateNetwork::enter(count) {
                 Ok(network) => network,
@@ -42,7 +42,7 @@ impl PrivateNetwork {
     fn enter(count: usize) -> Result<PrivateNetwork, String> {
         unshare()?;
         ip("link set lo up")?;
-        // With an address of its own it keeps that, whoever is tied to it.
+        // A fixed MAC address keeps the bridge from changing it when ports are attached.
         ip("link add br0 address 02:00:00:99:00:fe type bridge")?;
         ip(&format!("addr add {SWITCH}/24 dev br0"))?;
         ip("link set br0 up")?;
@@ -56,7 +56,7 @@ impl PrivateNetwork {
     }
 
     fn add(&mut self, i: usize) -> Result<(), String> {
-        // A namespace is made by a thread that moves into a new one and leaves the file behind.
+        // A short-lived thread enters a new namespace, and the open file keeps that alive.
         let made = std::thread::spawn(|| {
             unshare()?;
             ip("link set lo up")?;
@@ -77,7 +77,7 @@ impl PrivateNetwork {
         format!("10.99.0.{}", i + 1)
     }
 
-    /// How many nodes there are.
+    /// Returns the number of nodes.
     pub fn count(&self) -> usize {
         self.namespaces.len()
     }
@@ -87,7 +87,7 @@ impl PrivateNetwork {
         self.namespaces[i].as_raw_fd()
     }
 
-    /// Whether the kernel of node `i` has this address.
+    /// Checks whether `address` is assigned on node `i`.
     pub fn has_address(&self, i: usize, address: &str) -> bool {
         self.inside(i, "grep", &format!("-qw {address} /proc/net/fib_trie")).is_ok()
     }
@@ -106,18 +106,18 @@ impl PrivateNetwork {
         self.filter(i, &format!("-A OUTPUT -d {host} -j DROP")).expect("iptables");
     }
 
-    /// Drops what node `i` sends to `peer`; the other direction goes on.
+    /// Drops packets from node `i` to `peer`. The other direction still works.
     pub fn cut_one_way(&self, i: usize, peer: usize) {
         let host = Self::host(peer);
         self.filter(i, &format!("-A OUTPUT -d {host} -j DROP")).expect("iptables");
     }
 
-    /// Cuts node `i` off from everybody, silently.
+    /// Takes the link of node `i` down, without notifying its peers.
     pub fn unplug(&self, i: usize) {
         self.switch(i)(false);
     }
 
-    /// What unplugs node `i` and plugs it in again, for whoever does that beside the test.
+    /// Returns a closure that sets the link of node `i` up or down, for use in background tasks.
     pub fn switch(&self, i: usize) -> impl Fn(bool) + Send + 'static {
         move |on| {
             let state = if on { "up" } else { "down" };
@@ -125,13 +125,13 @@ impl PrivateNetwork {
         }
     }
 
-    /// Ends every cut of node `i`.
+    /// Removes all network faults of node `i`.
     pub fn heal(&self, i: usize) {
         self.filter(i, "-F").expect("iptables");
         self.switch(i)(true);
     }
 
-    /// Adds a rule to the packet filter of node `i`.
+    /// Runs `iptables` with `arguments` on node `i`.
     pub fn filter(&self, i: usize, arguments: &str) -> Result<(), String> {
         self.inside(i, "iptables", &format!("-w {arguments}"))
     }
@@ -152,14 +152,14 @@ impl PrivateNetwork {
 
 /// Moves this thread into a new network namespace.
 fn unshare() -> Result<(), String> {
-    // SAFETY: it changes this thread alone.
+    // SAFETY: `unshare` affects only the calling thread.
     match unsafe { libc::unshare(libc::CLONE_NEWNET) } {
         0 => Ok(()),
         _ => Err(std::io::Error::last_os_error().to_string()),
     }
 }
 
-/// Ties the cable of node `i` to the common bridge again.
+/// Reattaches the interface of node `i` to the shared bridge.
 pub(super) fn rejoin(i: usize) {
     ip(&format!("link set v{i} master br0")).expect("ip link");
 }

@@ -1,4 +1,4 @@
-//! One node of a test cluster: its files, its daemon, its member's process tree.
+//! One node of a test cluster: its files, its daemon and its member's process tree.
 
 use std::fs::File;
 use std::os::fd::RawFd;
@@ -17,35 +17,34 @@ use crate::process::Proc;
 use crate::tree::Tree;
 use crate::{SOON, hanode_bin, until_seen};
 
-/// Gives a process another time of day: a library of Debian's package `libfaketime`.
+/// Library from Debian's `libfaketime` package, which shifts the wall clock of a process.
 #[cfg(target_arch = "x86_64")]
 const CLOCK: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 #[cfg(not(target_arch = "x86_64"))]
 const CLOCK: &str = "/usr/lib/aarch64-linux-gnu/faketime/libfaketimeMT.so.1";
 
-/// One node.
 pub struct Node {
-    /// Its number, from 0.
+    /// Index of the node, from 0.
     pub index: usize,
-    /// Its name: `n1`, `n2`, ...
+    /// Node name: `n1`, `n2`, ...
     pub name: String,
-    /// The name of its member: `a`, `b`, ...
+    /// Member name: `a`, `b`, ...
     pub member: String,
-    /// Its address.
+    /// IP address.
     pub host: String,
     /// See [`config::Options::isolated`].
     pub isolated: bool,
     root: PathBuf,
     data_dir: &'static str,
     namespace: Option<RawFd>,
-    /// The daemon's program, where it is not the one that is tested.
+    /// Daemon binary to run instead of the one under test.
     program: Mutex<Option<PathBuf>>,
     child: Mutex<Option<Child>>,
 }
 
 impl Node {
-    /// Node `index` of the cluster in `root`; its daemon runs in the network namespace if one is
-    /// given. Nothing is started.
+    /// Describes node `index` of the cluster in `root`, without starting it. The daemon will run in
+    /// `namespace` if one is given.
     pub fn new(
         index: usize,
         root: &Path,
@@ -67,24 +66,24 @@ impl Node {
         }
     }
 
-    // ---- places ----
+    // ---- paths ----
 
-    /// Its configuration file.
+    /// Returns the path of the configuration file.
     pub fn config(&self) -> PathBuf {
         self.root.join(format!("{}.toml", self.name))
     }
 
-    /// The daemon's log, of all its lives.
+    /// Returns the path of the daemon log, which spans all restarts.
     pub fn log(&self) -> PathBuf {
         self.root.join(format!("{}.log", self.name))
     }
 
-    /// Directory of everything that the node keeps.
+    /// Returns the node's state directory.
     pub fn state_dir(&self) -> PathBuf {
         self.root.join(&self.name)
     }
 
-    /// What its agent keeps of the member.
+    /// Returns the directory with the agent's state for the member.
     pub fn member_dir(&self) -> PathBuf {
         self.state_dir().join("member").join(format!("{CLUSTER}.{}", self.member))
     }
@@ -94,7 +93,7 @@ impl Node {
         self.state_dir().join(self.data_dir)
     }
 
-    /// What it shows to other nodes.
+    /// Returns the identity that the node presents to other nodes.
     pub fn identity(&self) -> Identity {
         let config = Config::load(&self.config()).expect("a configuration");
         let secret = Secret::load(&config.secret_file).expect("a secret");
@@ -120,22 +119,22 @@ impl Node {
         self.state_dir().join("run").join(format!("{CLUSTER}.{}.guard", self.member))
     }
 
-    /// `host:port` of its API.
+    /// Returns the `host:port` of the API.
     pub fn api(&self) -> String {
         format!("{}:{API_PORT}", self.host)
     }
 
-    /// Where its PostgreSQL listens.
+    /// Returns the PostgreSQL endpoint.
     pub fn sql(&self) -> Endpoint {
         Endpoint { host: self.host.clone(), port: SQL_PORT }
     }
 
-    /// What the daemon has logged.
+    /// Returns the contents of the daemon log.
     pub fn daemon_log(&self) -> String {
         String::from_utf8_lossy(&std::fs::read(self.log()).unwrap_or_default()).into_owned()
     }
 
-    /// What PostgreSQL has logged, all files after each other.
+    /// Returns the contents of all server log files, concatenated.
     pub fn postgres_log(&self) -> String {
         let Ok(entries) = std::fs::read_dir(self.log_dir()) else { return String::new() };
         let mut paths: Vec<PathBuf> = entries.filter_map(|e| Some(e.ok()?.path())).collect();
@@ -146,19 +145,19 @@ impl Node {
         paths.iter().map(text).collect()
     }
 
-    // ---- its clock ----
+    // ---- clock ----
 
     fn clock(&self) -> PathBuf {
         self.root.join(format!("{}.clock", self.name))
     }
 
-    /// Whether its processes have a clock of their own.
+    /// Checks whether the node's processes use a fake clock.
     pub fn has_clock(&self) -> bool {
         self.clock().exists()
     }
 
-    /// Sets the clock of its processes apart from the machine's, by so many seconds. Those that run already follow only
-    /// if it was set before they began. Whether that can be had here.
+    /// Offsets the node's wall clock by `seconds`. Running processes follow only if an offset was
+    /// set before they started. Returns whether `libfaketime` is available.
     pub fn set_clock(&self, seconds: i64) -> bool {
         let can = Path::new(CLOCK).exists();
         if can {
@@ -169,7 +168,7 @@ impl Node {
 
     // ---- the daemon ----
 
-    /// From its next start on the daemon is of this version, or of the one that is tested.
+    /// Selects the daemon binary for the next start. `None` selects the one under test.
     pub fn install(&self, program: Option<PathBuf>) {
         *self.program.lock().unwrap_or_else(PoisonError::into_inner) = program;
     }
@@ -180,7 +179,7 @@ impl Node {
         !installed && std::env::var_os("HANODE_BIN").is_none()
     }
 
-    /// A run of `hanode` with these arguments, on this node's network.
+    /// Builds a `hanode` command that runs in this node's network namespace.
     pub fn hanode(&self, arguments: &[&str]) -> Command {
         use std::os::unix::process::CommandExt;
         let program = self.program.lock().unwrap_or_else(PoisonError::into_inner).clone();
@@ -188,7 +187,7 @@ impl Node {
         command.args(arguments).current_dir("/").stdin(Stdio::null());
         if self.has_clock() {
             command.env("LD_PRELOAD", CLOCK).env("FAKETIME_TIMESTAMP_FILE", self.clock());
-            // Leases count the time since the machine was started, which nobody sets.
+            // Leases use the time since boot, which cannot be set.
             command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1").env("FAKETIME_CACHE_DURATION", "1");
         }
         if self.isolated {
@@ -210,7 +209,7 @@ impl Node {
         command
     }
 
-    /// Starts the daemon. Its log is appended to.
+    /// Starts the daemon, appending to its log.
     pub fn start(&self) {
         let mut child = self.child.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(old) = child.as_mut() {
@@ -226,14 +225,14 @@ impl Node {
         crate::disturbance::record();
     }
 
-    /// The daemon; it has to run.
+    /// Returns the daemon process. Panics if it is not running.
     pub fn daemon(&self) -> Proc {
         let child = self.child.lock().unwrap_or_else(PoisonError::into_inner);
         let pid = child.as_ref().map(|c| c.id() as i32).expect("the daemon was started");
         Proc::find(pid).unwrap_or_else(|| panic!("the daemon of {} has ended", self.name))
     }
 
-    /// Its process for backups, if that runs.
+    /// Returns the backup scheduler process, if it is running.
     pub fn keeper(&self) -> Option<Proc> {
         let daemon = Some(self.daemon().pid());
         crate::process::all()
@@ -241,31 +240,31 @@ impl Node {
             .find(|p| p.parent() == daemon && p.title().contains("backup"))
     }
 
-    /// How the daemon ended; `None` while it runs.
+    /// Returns the daemon's exit status, or `None` while it runs.
     pub fn ended(&self) -> Option<ExitStatus> {
         let mut child = self.child.lock().unwrap_or_else(PoisonError::into_inner);
         child.as_mut().and_then(|c| c.try_wait().expect("a child"))
     }
 
-    /// Waits until the daemon has ended.
+    /// Waits until the daemon has exited.
     pub async fn wait_end(&self, limit: Duration) -> ExitStatus {
         let what = format!("the end of the daemon of {}", self.name);
         until_seen(&what, limit, || self.ended()).await
     }
 
-    /// Kills the daemon alone.
+    /// Kills only the daemon.
     pub async fn kill_daemon(&self) {
         self.daemon().signal(libc::SIGKILL);
         self.wait_end(SOON).await;
     }
 
-    /// Ends the daemon as for an upgrade: PostgreSQL goes on.
+    /// Stops the daemon with SIGTERM, as for an upgrade. PostgreSQL keeps running.
     pub async fn terminate_daemon(&self) {
         self.daemon().signal(libc::SIGTERM);
         self.wait_end(SOON).await;
     }
 
-    /// `hanode stop`: PostgreSQL and the daemon end in order.
+    /// Shuts down PostgreSQL and the daemon cleanly with `hanode stop`.
     pub async fn stop(&self) {
         let config = self.config();
         let mut command = self.hanode(&["stop", "--config", config.to_str().expect("UTF-8")]);
@@ -278,19 +277,19 @@ impl Node {
         }
     }
 
-    // ---- its processes ----
+    // ---- processes ----
 
-    /// The process tree of its member, if it runs.
+    /// Returns the member's process tree, if it is running.
     pub fn find_tree(&self) -> Option<Tree> {
         Tree::find(&self.guard_dir(), &self.data_dir())
     }
 
-    /// The process tree of its member; it has to run.
+    /// Returns the member's process tree. Panics if it is not running.
     pub fn tree(&self) -> Tree {
         self.find_tree().unwrap_or_else(|| panic!("no process tree on {}", self.name))
     }
 
-    /// Kills everything of the node at once, as the loss of its power would.
+    /// Kills all of the node's processes at once, as in a power failure.
     pub async fn kill_everything(&self) {
         let tree = self.find_tree();
         if self.ended().is_none() {
@@ -306,7 +305,7 @@ impl Node {
         }
     }
 
-    /// Stops every process of the node, as the pause of a virtual machine would.
+    /// Freezes all of the node's processes, like a paused virtual machine.
     pub async fn freeze_everything(&self) {
         let tree = self.find_tree();
         self.daemon().freeze().await;
@@ -315,7 +314,7 @@ impl Node {
         }
     }
 
-    /// Lets every process of the node go on.
+    /// Resumes all of the node's processes.
     pub fn thaw_everything(&self) {
         if let Some(tree) = self.find_tree() {
             tree.thaw();

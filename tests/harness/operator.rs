@@ -1,4 +1,4 @@
-//! What an operator does with the nodes of the control plane, as the manual says it.
+//! Operator procedures from the manual for adding, joining and replacing control plane nodes.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use crate::cluster::Cluster;
 use crate::node::Node;
 use crate::{HEAL, until};
 
-/// The nodes, once the leader answers.
+/// Lists the nodes, retrying until the leader responds.
 pub async fn nodes(cluster: &Cluster) -> Vec<Value> {
     until("the nodes are listed", HEAL, || async {
         let answer = cluster.hactl(&["--timeout", "3s", "node", "list", "-o", "json"]).await;
@@ -19,7 +19,7 @@ pub async fn nodes(cluster: &Cluster) -> Vec<Value> {
     .await
 }
 
-/// `hactl node add` for this node: the join file.
+/// Runs `hactl node add` for `node` and returns the join file.
 pub async fn add(cluster: &Cluster, node: &Node, roles: &str) -> PathBuf {
     let secret = cluster.dir().join("secret");
     let out = cluster.dir().join(format!("{}-{roles}.join", node.name));
@@ -37,7 +37,8 @@ pub async fn add(cluster: &Cluster, node: &Node, roles: &str) -> PathBuf {
         "--secret-file",
         secret.to_str().unwrap(),
     ];
-    // Whoever shows nothing gets no token: the API is open here.
+    // The API is open here, and anonymous callers get no join token, so use the leader's Unix
+    // socket.
     let leader = cluster.raft_leader().await;
     let socket = format!("unix:{}", leader.state_dir().join("run/api.sock").display());
     let answer = cluster.hactl_with(&arguments, &[("HACTL_ENDPOINTS", &socket)]).await;
@@ -53,7 +54,7 @@ pub async fn add(cluster: &Cluster, node: &Node, roles: &str) -> PathBuf {
     out
 }
 
-/// `hanode join` for this node, which is then started as usual.
+/// Runs `hanode join` for `node` without starting it.
 pub async fn join(cluster: &Cluster, node: &Node, file: &Path, more: &[&str]) -> Output {
     let (config, data_dir) = (node.config(), node.state_dir());
     let secret = cluster.dir().join(format!("{}.secret", node.name));
@@ -66,7 +67,7 @@ pub async fn join(cluster: &Cluster, node: &Node, file: &Path, more: &[&str]) ->
     tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap()
 }
 
-/// The same, and starts it. It has to work.
+/// Joins `node`, asserts success, and starts it.
 pub async fn must_join(cluster: &Cluster, node: &Node, file: &Path, more: &[&str]) {
     let joined = join(cluster, node, file, more).await;
     assert!(joined.status.success(), "{joined:?}");
@@ -76,7 +77,8 @@ pub async fn must_join(cluster: &Cluster, node: &Node, file: &Path, more: &[&str
     node.start();
 }
 
-/// Gives a controller that has lost its store a new identity. Its members keep their data. Nothing of it may run.
+/// Gives a controller that has lost its store a new identity. Its members keep their data. The node
+/// must be fully stopped.
 pub async fn replace_controller(cluster: &Cluster, node: &Node) {
     let remove = ["node", "remove", &node.name, "--yes", "--force"];
     until("it counts as dead", HEAL, || async {

@@ -1,4 +1,4 @@
-//! Judges what became of the rows.
+//! Verifies the rows in the cluster against the outcomes that clients saw.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -8,25 +8,26 @@ use crate::cluster::Cluster;
 use crate::journal::Outcome;
 use crate::{HEAL, until};
 
-/// What was found right.
+/// Statistics of a successful verification.
 #[derive(Debug, Clone)]
 pub struct Verdict {
-    /// Rows that were acknowledged.
+    /// Number of acknowledged rows.
     pub acknowledged: usize,
-    /// Rows of which nothing is known.
+    /// Number of rows with an unknown outcome.
     pub unknown: usize,
-    /// Rows that were refused.
+    /// Number of refused rows.
     pub refused: usize,
     /// The longest time without an acknowledged row since the given moment.
     pub outage: Duration,
 }
 
-/// Judges all rows of the cluster, which has to be healed and without writers:
+/// Verifies all rows. The cluster must be healthy and have no active writers.
 ///
-/// - every acknowledged row is there, in the epoch that acknowledged it;
-/// - no refused row is there, and none twice; unknown ones may be there or not;
-/// - every standby, once caught up, holds exactly the rows of the primary;
-/// - never did two servers acknowledge writes at one time.
+/// - Every acknowledged row exists, with the epoch that acknowledged it.
+/// - No refused row exists, and no row exists twice. Rows with an unknown outcome may or may not
+///   exist.
+/// - Every standby, once caught up, has exactly the rows of the primary.
+/// - No two servers ever acknowledged writes at the same time.
 pub async fn judge(cluster: &Cluster, since: Instant) -> Verdict {
     let writers = cluster.journal.writers.load(std::sync::atomic::Ordering::SeqCst);
     assert_eq!(writers, 0, "writers are to be stopped before their rows are judged");
@@ -78,7 +79,7 @@ pub async fn judge(cluster: &Cluster, since: Instant) -> Verdict {
     Verdict { acknowledged, unknown, refused, outage }
 }
 
-/// All rows by their identity; none may be there twice.
+/// Returns all rows by ID, and asserts that no ID occurs twice.
 async fn rows(conn: &Conn) -> BTreeMap<i64, (u64, String)> {
     let rows = conn.rows("SELECT id, epoch, server FROM q_rows").await.expect("the rows");
     let mut all = BTreeMap::new();
@@ -91,7 +92,7 @@ async fn rows(conn: &Conn) -> BTreeMap<i64, (u64, String)> {
     all
 }
 
-/// Waits until a standby has replayed all that the primary has written by now.
+/// Waits until a standby has replayed up to the primary's current LSN.
 pub async fn caught_up(cluster: &Cluster, primary: usize, standby: usize) {
     let lsn = cluster.superuser(primary).await.must("SELECT pg_current_wal_lsn()").await;
     let conn = cluster.superuser(standby).await;

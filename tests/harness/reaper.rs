@@ -1,16 +1,16 @@
-//! Ends the processes of a test that was itself killed and could not clean up.
+//! Kills the processes of a test that was itself killed and could not clean up.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-/// Tells a reaper from what it looks for.
+/// Command line marker that distinguishes a reaper from its targets.
 pub const MARK: &str = "quorate-test-reaper";
 
-/// A small process of its own session that waits for the end of this one.
+/// A small process in its own session that waits for this process to exit.
 pub struct Reaper(Child);
 
-/// Kills every process that runs in the directory or names it, twice: the first round may have
-/// missed one that was being started. Removes the directory.
+/// Kills every process that runs in the directory or names it, then removes the directory. It makes
+/// three rounds, because one may miss a process that was just starting.
 const SCRIPT: &str = r#"
 cat >/dev/null
 [ -d "$1" ] || exit 0
@@ -30,7 +30,7 @@ rm -rf "$1"
 "#;
 
 impl Reaper {
-    /// Watches over the processes of `dir`.
+    /// Starts a reaper for the processes of `dir`.
     pub fn watch(dir: &Path) -> Reaper {
         use std::os::unix::process::CommandExt;
         let mut command = Command::new("/bin/sh");
@@ -49,7 +49,7 @@ impl Reaper {
 
 impl Drop for Reaper {
     fn drop(&mut self) {
-        // What it waits for: nobody holds the other end of its standard input any more.
+        // The reaper waits for EOF on its stdin.
         drop(self.0.stdin.take());
         let _ = self.0.wait();
     }

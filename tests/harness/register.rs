@@ -1,7 +1,9 @@
-//! Whether the control API is linearizable. Clients use one number of the specification as a register: they read it with
-//! its revision, and replace it by compare-and-set, each by way of another node first.
+//! Checks that the control API is linearizable. Clients use one number in the cluster configuration
+//! as a register: they read it with its revision and replace it by compare-and-set. Each client
+//! prefers a different node.
 //!
-//! Revisions give all calls their order, so nothing has to be searched: that order has to fit values and real time.
+//! Revisions order all calls, so no search is needed: that order must agree with the values and
+//! with real time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,10 +16,11 @@ use tokio::task::JoinHandle;
 
 use crate::{CLUSTER, Cluster, Node};
 
-/// Values are windows of about ten minutes for counting crashes, which changes nothing that matters.
+/// Initial value. The register is `crash_window_ms`, for which values of about ten minutes have no
+/// effect on the test.
 const FIRST: u64 = 600_000;
 const PAUSE: Duration = Duration::from_millis(300);
-/// So many reads for one write, which every member has to hear of.
+/// Number of reads per write. Writes are rarer because each must reach every member.
 const READS: usize = 8;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,7 +31,7 @@ pub enum Answer {
     Unknown,
 }
 
-/// One call. A write names the revision that it asks to become.
+/// One API call. For a write, `revision` is the revision that it tries to create.
 #[derive(Debug, Clone, Copy)]
 pub struct Call {
     pub begun: Instant,
@@ -38,7 +41,7 @@ pub struct Call {
     pub value: u64,
 }
 
-/// Clients that run.
+/// The running register clients.
 pub struct Register {
     stop: Arc<AtomicBool>,
     clients: Vec<JoinHandle<Vec<Call>>>,
@@ -57,7 +60,7 @@ impl Register {
         Self { stop, clients }
     }
 
-    /// All calls.
+    /// Stops the clients and returns all their calls.
     pub async fn stop(self) -> Vec<Call> {
         self.stop.store(true, Ordering::Relaxed);
         let all = futures_util::future::join_all(self.clients).await;
@@ -102,20 +105,20 @@ async fn work(mut client: Client, values: Arc<AtomicU64>, stop: Arc<AtomicBool>)
     calls
 }
 
-/// How many writes were acknowledged, or which calls fit no order.
+/// Returns the number of acknowledged writes, or describes the calls that violate linearizability.
 pub fn judge(calls: &[Call]) -> Result<usize, String> {
     let writes: BTreeMap<_, _> =
         calls.iter().filter(|c| c.answer != Answer::Read).map(|c| (c.value, c)).collect();
     let mut known: Vec<_> =
         calls.iter().filter(|c| matches!(c.answer, Answer::Read | Answer::Written)).collect();
     known.sort_by_key(|call| (call.revision, call.answer == Answer::Read, call.begun));
-    // Of all calls that come before, the one that began last; and the one just before.
+    // Among the calls ordered earlier: the one that started last, and the immediate predecessor.
     let (mut latest, mut before) = (None::<&Call>, None::<&Call>);
     for call in known {
         if let Some(latest) = latest.filter(|latest| call.ended < latest.begun) {
             return Err(format!("{latest:?} began after {call:?} had ended"));
         }
-        // Others make revisions too, in which the value stays.
+        // Other changes also create revisions, which leave the value unchanged.
         let (revision, value) = before.map_or((0, FIRST), |before| (before.revision, before.value));
         let explains = |write: &&Call| {
             write.answer != Answer::Refused

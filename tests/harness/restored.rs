@@ -1,4 +1,5 @@
-//! Restores a cluster's backups where the files of its nodes do not exist, and reads the result with PostgreSQL alone.
+//! Restores a cluster's backups without access to its nodes' files, and reads the result with plain
+//! PostgreSQL.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -17,7 +18,8 @@ pub const CHECKSUMS: &str = "SELECT string_agg(name || '=' || (xpath('//sum/text
     FROM (SELECT format('%I.%I', schemaname, tablename) AS name FROM pg_tables \
     WHERE schemaname = 'public' AND tablename NOT LIKE 'quorate%') tables";
 
-/// A directory with an empty `site` in it, which PostgreSQL can reach as well.
+/// Creates a temporary directory that PostgreSQL can access, with an empty repository directory
+/// `site` in it.
 pub fn place() -> tempfile::TempDir {
     let dir = tempfile::tempdir().expect("a directory");
     let open = std::os::unix::fs::PermissionsExt::from_mode(0o755);
@@ -26,7 +28,8 @@ pub fn place() -> tempfile::TempDir {
     dir
 }
 
-/// The section `[backup]` for such a place, without trials.
+/// Returns a `[backup]` section for the repository in such a directory, with test restores
+/// disabled.
 pub fn section(place: &Path, every_hours: u32) -> String {
     let site = place.join("site");
     format!(
@@ -34,7 +37,7 @@ pub fn section(place: &Path, every_hours: u32) -> String {
     )
 }
 
-/// Waits until the sites have all that the primary has written by now.
+/// Waits until the repositories have all WAL that the primary has written so far.
 pub async fn is_sent(cluster: &Cluster) {
     let primary = cluster.primary().await;
     let conn = cluster.superuser(primary.index).await;
@@ -50,20 +53,21 @@ pub async fn is_sent(cluster: &Cluster) {
     .await;
 }
 
-/// How far the sites have the log of this timeline or a later one, as the process of a node says.
+/// Returns the archived LSN from the backup scheduler's status file, if it is on `timeline` or a
+/// later one.
 fn sent(note: &Path, timeline: u64) -> Option<String> {
     let note: serde_json::Value = serde_json::from_slice(&std::fs::read(note).ok()?).ok()?;
     let until = &note["log_until"];
     until[1].as_str().filter(|_| until[0].as_u64() >= Some(timeline)).map(str::to_owned)
 }
 
-/// Restores the newest state into `dir`, with the secret and the section `[backup]` alone, and checks that every row is
-/// there that was acknowledged.
+/// Restores the latest state into `dir` using only the secret and the `[backup]` section, and
+/// asserts that every acknowledged row exists.
 pub async fn has_all_rows(cluster: &Cluster, dir: &Path, backup: &str) {
     has_all(cluster, &restore(cluster, dir, backup).await);
 }
 
-/// The rows that come back by such a restore.
+/// Restores the latest state into `dir` and returns the IDs of its rows.
 pub async fn restore(cluster: &Cluster, dir: &Path, backup: &str) -> BTreeSet<i64> {
     let (file, into) = (restore_config(cluster, dir, backup), dir.join("restored"));
     let data = into.to_str().expect("UTF-8");
@@ -80,7 +84,7 @@ pub fn restore_config(cluster: &Cluster, dir: &Path, backup: &str) -> String {
     file.to_str().expect("UTF-8").to_owned()
 }
 
-/// A command that runs where no node's files exist.
+/// Builds a command that cannot see any node's files.
 pub fn command_elsewhere(program: &str) -> Command {
     let mut command = Command::new(program);
     command.current_dir("/").stdin(Stdio::null()).env("XDG_CONFIG_HOME", "/nonexistent");
@@ -88,7 +92,7 @@ pub fn command_elsewhere(program: &str) -> Command {
     command
 }
 
-/// Runs `hactl` where no node's files exist.
+/// Runs `hactl` without access to any node's files.
 pub async fn hactl_elsewhere(arguments: &[&str]) -> Hactl {
     let mut command = command_elsewhere(hactl_bin());
     command.args(arguments);
@@ -114,7 +118,7 @@ pub fn checksums_in(data: &str) -> String {
     query(data, CHECKSUMS)
 }
 
-/// Checks that every row is among these that the clients of a cluster were told of.
+/// Asserts that `rows` contains every row that was acknowledged to the cluster's clients.
 pub fn has_all(cluster: &Cluster, rows: &BTreeSet<i64>) {
     let told = cluster.journal.entries().into_iter();
     let told = told.filter(|entry| matches!(entry.outcome, Outcome::Acknowledged { .. }));
@@ -123,7 +127,7 @@ pub fn has_all(cluster: &Cluster, rows: &BTreeSet<i64>) {
     assert!(missing.is_empty() && told.len() > 20, "{missing:?} of {} rows", told.len());
 }
 
-/// The rows of the writers in a restored data directory.
+/// Returns the IDs of the writers' rows in a restored data directory.
 pub fn rows(_dir: &Path, data: &str) -> BTreeSet<i64> {
     query(data, "SELECT id FROM q_rows").lines().filter_map(|line| line.parse().ok()).collect()
 }

@@ -1,55 +1,54 @@
-//! `hactl status -o json`, as far as tests ask for it.
+//! Accessors for the parts of `hactl status -o json` that tests use.
 
 use std::time::Duration;
 
 use serde_json::Value;
 
-/// One answer.
+/// Parsed output of `hactl status`.
 #[derive(Debug, Clone)]
 pub struct Status(pub Value);
 
-/// One member of it.
+/// Status of one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberStatus {
-    /// Its name.
     pub name: String,
     /// `primary`, `standby`, `sealed`, `down`, ...
     pub role: String,
-    /// Whether it streams from the current primary.
+    /// Whether the member streams from the current primary.
     pub streaming: bool,
-    /// Whether its data counts for a takeover.
+    /// Whether the member's data counts for a failover quorum.
     pub counts: bool,
-    /// Whether commits may wait for it, by its tags, while it streams from the primary.
+    /// Whether the member's tags allow it to be a synchronous standby while it streams from the
+    /// primary.
     pub confirms: bool,
-    /// Whom it is to stream from instead of the primary.
+    /// Configured upstream for cascading replication.
     pub replicatefrom: Option<String>,
     /// `reporting`, `silent`, ...
     pub reachability: String,
-    /// Age of its last report, if the leader has one.
+    /// Age of the member's last report, if the leader has one.
     pub report_age: Option<Duration>,
-    /// What is wrong with it.
     pub problems: Vec<String>,
 }
 
 impl MemberStatus {
-    /// Whether commits of this primary may wait for it, by its tags.
+    /// Checks whether the member's tags allow it to be a synchronous standby of `primary`.
     fn confirms_to(&self, primary: &str) -> bool {
         self.confirms && self.replicatefrom.as_deref().is_none_or(|from| from == primary)
     }
 }
 
 impl Status {
-    /// The cluster.
+    /// Returns the status of the first cluster.
     pub fn cluster(&self) -> &Value {
         &self.0["clusters"][0]
     }
 
-    /// Whether the leader answered.
+    /// Checks whether the status came from the Raft leader.
     pub fn is_leaders(&self) -> bool {
         self.0["from_leader"] == true
     }
 
-    /// Name of the node that leads the control plane.
+    /// Returns the node name of the Raft leader.
     pub fn raft_leader(&self) -> Option<String> {
         text(&self.0["raft"]["leader"])
     }
@@ -64,35 +63,33 @@ impl Status {
         text(&self.cluster()["primary"])
     }
 
-    /// Who holds the highest epoch, and how far it has come.
+    /// Returns the holder of the highest epoch and the stage of its tenure.
     pub fn tenure(&self) -> (String, String) {
         let tenure = &self.cluster()["tenure"];
         let or_empty = |v| text(v).unwrap_or_default();
         (or_empty(&tenure["member"]), or_empty(&tenure["stage"]))
     }
 
-    /// Whether the highest epoch is over.
+    /// Checks whether the highest epoch is closed.
     pub fn is_closed(&self) -> bool {
         !self.cluster()["tenure"]["closed"].is_null()
     }
 
-    /// The system identifier.
     pub fn system_id(&self) -> Option<String> {
         text(&self.cluster()["system_id"])
     }
 
-    /// The members by name.
+    /// Returns all members.
     pub fn members(&self) -> Vec<MemberStatus> {
         let list = self.cluster()["members"].as_array().cloned().unwrap_or_default();
         list.iter().map(member).collect()
     }
 
-    /// One member.
     pub fn member(&self, name: &str) -> Option<MemberStatus> {
         self.members().into_iter().find(|m| m.name == name)
     }
 
-    /// The standbys that count for commits, of the newest configuration.
+    /// Returns the standbys of the newest synchronous configuration.
     pub fn synchronous(&self) -> Vec<String> {
         let syncs = self.cluster()["syncs"].as_array().cloned().unwrap_or_default();
         let members = syncs.last().and_then(|s| s["members"].as_array().cloned());
@@ -105,8 +102,8 @@ impl Status {
         Some(format!("{} has not reported in the last {age:?}", stale.name))
     }
 
-    /// What stands against calling a cluster of `count` members healthy: one open primary, all
-    /// others streaming, proven and counted, and nothing under way.
+    /// Returns why a cluster of `count` members is not healthy. Healthy means one open primary, all
+    /// others streaming and counting for quorums, and no operation in progress.
     pub fn unhealthy(&self, count: usize) -> Option<String> {
         let refuse = |why: &str| Some(why.to_owned());
         if !self.is_leaders() {
@@ -165,7 +162,7 @@ fn member(value: &Value) -> MemberStatus {
     }
 }
 
-/// A text that is not empty.
+/// Returns the value if it is a non-empty string.
 fn text(value: &Value) -> Option<String> {
     value.as_str().filter(|t| !t.is_empty()).map(str::to_owned)
 }

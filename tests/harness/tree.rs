@@ -1,4 +1,4 @@
-//! The process tree of a member: its guard, its init, and everything in the init's PID namespace.
+//! The process tree of a member: its guard, its init process and everything in that PID namespace.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,21 +9,18 @@ use std::time::{Duration, Instant};
 use crate::process::{self, Proc};
 use crate::{SOON, until_seen};
 
-/// One life of a guard with what runs under it.
+/// One guard process and the processes under it.
 #[derive(Debug, Clone)]
 pub struct Tree {
-    /// The guard.
     pub guard: Proc,
-    /// The first process of the namespace.
+    /// PID 1 of the namespace.
     pub init: Proc,
-    /// The namespace.
     namespace: PathBuf,
-    /// Whose data it is.
     data_dir: PathBuf,
 }
 
 impl Tree {
-    /// The tree that the guard directory names, if it runs.
+    /// Returns the tree recorded in the guard directory, if it is running.
     pub fn find(guard_dir: &Path, data_dir: &Path) -> Option<Tree> {
         let record = fs::read(guard_dir.join("guard.json")).ok()?;
         let record: serde_json::Value = serde_json::from_slice(&record).ok()?;
@@ -37,22 +34,21 @@ impl Tree {
         Some(Tree { guard, init, namespace, data_dir: data_dir.to_path_buf() })
     }
 
-    /// Everything in the namespace that can still do something.
+    /// Returns the live processes in the namespace.
     pub fn processes(&self) -> Vec<Proc> {
         let ours = |p: &Proc| p.is_alive() && p.pid_namespace().as_ref() == Some(&self.namespace);
         let found: Vec<Proc> = process::all().into_iter().filter(ours).collect();
-        // The kernel gives the number of a namespace that is gone to the next one: that has another
-        // first process.
+        // The kernel reuses the IDs of destroyed namespaces. A successor is recognized by its
+        // different PID 1.
         let another = |p: &Proc| *p != self.init && p.inner_pid() == Some(1);
         if found.iter().any(another) { Vec::new() } else { found }
     }
 
-    /// The process with this number inside the namespace, as `pg_backend_pid()` tells it.
+    /// Returns the process with this PID inside the namespace, as reported by `pg_backend_pid()`.
     pub fn inner(&self, inner_pid: i32) -> Option<Proc> {
         self.processes().into_iter().find(|p| p.inner_pid() == Some(inner_pid))
     }
 
-    /// The postmaster.
     pub fn postmaster(&self) -> Proc {
         let file = self.data_dir.join("postmaster.pid");
         let text = fs::read_to_string(&file).expect("postmaster.pid");
@@ -60,14 +56,14 @@ impl Tree {
         self.inner(inner).unwrap_or_else(|| panic!("no postmaster in {:?}", self.processes()))
     }
 
-    /// Stops every process: the guard, the namespace, the postmaster first of it so that it starts
-    /// none anew.
+    /// Freezes the guard and then the namespace, starting with the postmaster so that it forks no
+    /// new process.
     pub async fn freeze(&self) {
         self.guard.freeze().await;
         self.freeze_inside().await;
     }
 
-    /// Stops every process of the namespace but its init, which ignores it.
+    /// Freezes every process in the namespace except init, which ignores the signal.
     pub async fn freeze_inside(&self) {
         for _ in 0..2 {
             for process in self.processes() {
@@ -78,7 +74,7 @@ impl Tree {
         }
     }
 
-    /// Lets everything go on.
+    /// Resumes all processes.
     pub fn thaw(&self) {
         for process in self.processes() {
             process.thaw();
@@ -86,7 +82,7 @@ impl Tree {
         self.guard.thaw();
     }
 
-    /// Waits until nothing of the namespace is left.
+    /// Waits until the namespace is empty.
     pub async fn gone(&self, limit: Duration) {
         until_seen("the end of the process tree", limit, || {
             self.processes().is_empty().then_some(())
@@ -94,15 +90,15 @@ impl Tree {
         .await;
     }
 
-    /// Notes the moment when nothing of the namespace is left, beside everything else.
+    /// Records in the background the time at which the namespace becomes empty.
     pub fn watch_end(&self) -> TreeEnd {
         let (tree, stop) = (self.clone(), Arc::new(AtomicBool::new(false)));
         let stopped = stop.clone();
-        // A thread: looking at every process must not hold up the clients of a test.
+        // Use a thread, so that scanning all processes does not delay the test's clients.
         let thread = std::thread::spawn(move || {
             let init = tree.init;
             loop {
-                // The init is the last to be gone: it is waited for cheaply, then all are counted.
+                // Init exits last, so the cheap check for it comes before the full scan.
                 if !init.is_alive() && tree.processes().is_empty() {
                     return Some(Instant::now());
                 }
@@ -116,14 +112,14 @@ impl Tree {
     }
 }
 
-/// A watch over the end of a tree.
+/// Background watcher for the exit of a tree.
 pub struct TreeEnd {
     thread: Option<std::thread::JoinHandle<Option<Instant>>>,
     stop: Arc<AtomicBool>,
 }
 
 impl TreeEnd {
-    /// When the tree ended; it has to have ended by now.
+    /// Returns the time at which the tree exited. Panics if it does not exit within the timeout.
     pub async fn at(mut self) -> Instant {
         let thread = self.thread.take().expect("asked once");
         until_seen("the end of the process tree", SOON, || thread.is_finished().then_some(()))

@@ -1,4 +1,4 @@
-//! Clients that write rows all the time.
+//! Clients that write rows continuously.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,31 +10,33 @@ use crate::journal::{Entry, Journal, Outcome};
 /// How a writer connects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// A new connection for every row, to the first of all hosts that takes writes.
+    /// A new connection for every row, to the first host that accepts writes.
     Fresh,
-    /// One connection for as long as it lasts, to the first of all hosts that takes writes.
+    /// One long-lived connection to the first host that accepts writes.
     Held,
-    /// The same, with a setting and a prepared statement that every row needs.
+    /// One long-lived connection with session state: every row needs a setting and a prepared
+    /// statement.
     Stateful,
-    /// One connection to one host for as long as it lasts, and rows only where that takes writes:
-    /// it shows who would acknowledge a write, whatever clients are steered to.
+    /// One long-lived connection to a fixed host, which writes only while that host accepts writes.
+    /// It shows which servers would acknowledge a write, regardless of routing.
     Probe,
 }
 
-/// How often a row is begun.
+/// Interval between rows on a long-lived connection.
 const EVERY: Duration = Duration::from_millis(20);
-/// The same where each costs a connection, and for probes, of which there is one for each server: tests share few cores.
+/// Interval for writers that connect for each row and for the per-server probes. It is longer
+/// because tests share few cores.
 const SELDOM: Duration = Duration::from_millis(50);
-/// How long a client waits for a connection, over all hosts, and for a row.
+/// Timeouts for connecting, across all hosts, and for writing one row.
 const CONNECT: Duration = Duration::from_secs(3);
 const ROW: Duration = Duration::from_secs(5);
-/// The same where it knows one address: there is nobody else to turn to.
+/// Timeout for both steps when the client has only one address and no alternative.
 const ALONE: Duration = Duration::from_secs(30);
 
-/// The table of all rows.
+/// DDL of the table that the writers insert into.
 pub const TABLE: &str = "CREATE TABLE q_rows (id bigint, epoch bigint, server text)";
 
-/// A client that writes rows until it is told to end.
+/// A client that writes rows until stopped.
 pub struct Writer {
     stop: Arc<AtomicBool>,
     task: Option<tokio::task::JoinHandle<()>>,
@@ -42,7 +44,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Starts to write to `endpoints`.
+    /// Starts writing to `endpoints`.
     pub fn start(mode: Mode, endpoints: Vec<Endpoint>, journal: Arc<Journal>) -> Writer {
         let stop = Arc::new(AtomicBool::new(false));
         journal.writers.fetch_add(1, Ordering::SeqCst);
@@ -58,7 +60,7 @@ impl Writer {
         Writer { stop, task, journal }
     }
 
-    /// Ends after the row that is under way.
+    /// Stops after the current row.
     pub async fn stop(mut self) {
         self.stop.store(true, Ordering::SeqCst);
         if let Some(task) = self.task.take() {
@@ -78,7 +80,7 @@ impl Drop for Writer {
 
 struct Session {
     mode: Mode,
-    /// For a connection, and for a row.
+    /// Timeouts for connecting and for writing one row.
     limits: (Duration, Duration),
     config: tokio_postgres::Config,
     journal: Arc<Journal>,
@@ -106,7 +108,7 @@ impl Session {
         Ok(conn)
     }
 
-    /// Writes one row, if there is one to write.
+    /// Tries to write one row. Returns `None` if a probe skips the write.
     async fn row_of(&mut self, begun: Instant) -> Option<Entry> {
         let id = self.journal.next_id();
         let note = |outcome| Some(Entry { id, begun, ended: Instant::now(), outcome });
@@ -114,7 +116,7 @@ impl Session {
             Some(conn) => conn,
             None => match tokio::time::timeout(self.limits.0, self.open()).await {
                 Ok(Ok(conn)) => conn,
-                // A server that is not there is no news to a probe.
+                // A probe expects servers to be down at times.
                 _ if self.mode == Mode::Probe => return None,
                 Ok(Err(e)) => return note(Outcome::Refused(e.to_string())),
                 Err(_) => return note(Outcome::Refused("no connection in time".to_owned())),
@@ -138,7 +140,7 @@ impl Session {
             Mode::Stateful => format!("EXECUTE put ({id})"),
             _ => insert(&id.to_string()),
         };
-        // From here on the time counts in which the row can reach the server.
+        // Restart the clock, because the row can reach the server only from here on.
         let begun = Instant::now();
         let note = |outcome| Some(Entry { id, begun, ended: Instant::now(), outcome });
         let answer = tokio::time::timeout(self.limits.1, conn.rows(&sql)).await;
@@ -170,8 +172,8 @@ fn insert(id: &str) -> String {
     )
 }
 
-/// An error of the statement alone says that it was not done. Everything that ends the connection
-/// may have come after the commit.
+/// Classifies a failed write. A statement-level ERROR proves that it was not committed. An error
+/// that closes the connection may have come after the commit.
 fn judge(error: &tokio_postgres::Error) -> Outcome {
     match error.as_db_error() {
         Some(e) if e.severity() == "ERROR" => Outcome::Refused(e.to_string()),

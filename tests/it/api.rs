@@ -1,4 +1,4 @@
-//! The API and its client, over real connections and a fake node.
+//! Tests of the gRPC API and its client, with real connections to a fake node.
 
 #![allow(clippy::disallowed_methods)] // tests run on tokio, over real sockets
 
@@ -24,7 +24,7 @@ use tonic_health::pb::health_client::HealthClient;
 
 use crate::fake_node::{Fake, Proposals, Served, main_cluster, member};
 
-/// Longest wait for anything in a test.
+/// Timeout for any wait in a test.
 const LIMIT: Duration = Duration::from_secs(20);
 
 async fn within<T>(future: impl Future<Output = T>) -> T {
@@ -201,8 +201,8 @@ async fn another_control_plane_is_refused_and_none_is_accepted() {
     assert_eq!(rules(&status), ["control-plane.same"]);
 }
 
-/// Leadership of the control plane moves by itself soon after a change of the primary. Who asks for
-/// the next one at that moment is not told that nobody reports.
+/// The control plane leadership moves automatically soon after a change of primary. A switchover
+/// requested at that moment must not be refused because no member has reported yet.
 #[tokio::test]
 async fn a_leader_that_was_just_elected_waits_for_the_first_reports() {
     let served = Served::new(Fake::leader()).await;
@@ -213,7 +213,7 @@ async fn a_leader_that_was_just_elected_waits_for_the_first_reports() {
     });
     let mut api = api(&served).await;
     let asked = tokio::spawn(async move { api.switchover(to("b")).await });
-    // It has asked who leads, and goes on to look at the members.
+    // Wait for the read barrier, after which the request checks the members.
     while *served.fake.barriers.lock().unwrap() == 0 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -222,7 +222,7 @@ async fn a_leader_that_was_just_elected_waits_for_the_first_reports() {
     assert_eq!(answer.operation.unwrap().target, "b");
 }
 
-/// Nor is who removes a member.
+/// Removing a member also waits for the first reports to a new leader.
 #[tokio::test]
 async fn a_leader_that_was_just_elected_does_not_miss_the_other_standbys() {
     let served = Served::new(Fake::leader()).await;
@@ -410,7 +410,7 @@ async fn waiting_ends_with_the_operation() {
     let status = api.get_operation(by_number(7)).await.unwrap_err();
     assert_eq!((status.code(), rules(&status)), (Code::NotFound, vec!["operation.exists".into()]));
 
-    // One that does not end is answered as running.
+    // An operation that does not finish in time is returned as running.
     let request = v1::SwitchoverRequest { wait: true, timeout_ms: 1, ..to("b") };
     let answer = within(api.switchover(request)).await.unwrap().into_inner();
     assert_eq!(answer.operation.unwrap().state(), v1::OperationState::Running);
@@ -482,7 +482,7 @@ async fn watches_are_bounded_and_given_back() {
     let mut api = api(&served).await;
     let request = || v1::WatchHistoryRequest { cluster: "main".into(), after_event: 0 };
     let mut streams = Vec::new();
-    // More than one connection: HTTP/2 bounds the streams of each.
+    // Use several connections, because HTTP/2 limits the streams per connection.
     let mut more = Vec::new();
     for _ in 0..4 {
         more.push(ControlPlaneClient::new(served.channel().await));
@@ -590,8 +590,8 @@ async fn the_client_finds_an_operation_whose_start_was_unclear() {
     assert_eq!(leader.fake.cluster().next_operation, 2, "it was proposed once");
 }
 
-/// A way to a node that is cut as soon as an operation has begun there, before anybody hears of it.
-/// The next connections pass.
+/// Starts a TCP proxy that drops the connection as soon as an operation has started, before the
+/// reply is delivered. Later connections pass through.
 async fn cut_once(served: &Served) -> String {
     let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = front.local_addr().unwrap().to_string();
@@ -649,7 +649,7 @@ async fn a_request_that_is_made_again_starts_nothing() {
     let served = Served::new(Fake::leader()).await;
     let mut api = api(&served).await;
     let request = v1::SwitchoverRequest { request_id: "one".to_owned(), ..to("b") };
-    // How long the caller waits is not what it asks for.
+    // The wait options are not part of a request's identity.
     let patient = v1::SwitchoverRequest { wait: true, timeout_ms: 1, ..request.clone() };
     for request in [request.clone(), patient] {
         let answer = api.switchover(request).await.unwrap().into_inner();

@@ -1,12 +1,12 @@
-//! The table of imports: which part of `src/` may name which other part, and which crates.
+//! Enforces which modules of `src/` may import which other modules and crates.
 //!
-//! The table is the one of the architecture document. A new import that is not in it fails here,
-//! with file and line: change the import, or the table and the document together.
+//! The table matches the architecture document. An import that is not in it fails here with file
+//! and line: change the import, or update the table and the document together.
 
 use std::path::{Path, PathBuf};
 
-/// A part of `src/`, and the parts of the crate that it may name besides itself. An entry with
-/// `::` allows this module only, the others everything below them.
+/// Each top-level module of `src/`, with the other modules that it may import. An entry also allows
+/// everything below it.
 const TABLE: &[(&str, &[&str])] = &[
     ("raft", &["domain", "pb", "net", "clock", "watch", "disk"]),
     ("runtime", &["raft::AsyncRuntime", "raft::runtime"]),
@@ -16,7 +16,7 @@ const TABLE: &[(&str, &[&str])] = &[
         "controller",
         &["domain", "pb", "net", "session", "raft", "view", "clock", "runtime", "watch"],
     ),
-    // The configuration for the settings of a database alone.
+    // `config` only for the database settings.
     (
         "agent",
         &[
@@ -34,7 +34,7 @@ const TABLE: &[(&str, &[&str])] = &[
             "disk",
         ],
     ),
-    // The process that tells the crate of backups where data and sites are.
+    // The process that gives the backup crate the locations of data and repositories.
     (
         "backups",
         &[
@@ -51,11 +51,11 @@ const TABLE: &[(&str, &[&str])] = &[
             "api::SOCKET",
         ],
     ),
-    // A client of the API in a process of its own. It needs the name of the node's socket.
+    // An API client in a separate process. It needs the name of the node's socket.
     ("routing", &["pb", "client", "config", "api::SOCKET", "service_manager"]),
     ("rescue", &["domain", "raft"]),
     ("client", &["pb", "net"]),
-    // The domain's types, the clock and the store for what is done offline.
+    // The domain types, the clock and the store are for offline commands.
     (
         "cli",
         &[
@@ -77,25 +77,26 @@ const TABLE: &[(&str, &[&str])] = &[
     ("telemetry", &["config", "domain"]),
 ];
 
-/// Parts that are crates of their own: their manifests say what they may name, and the compiler holds them to it.
+/// Checks whether a module is a separate crate. The compiler then enforces the imports in its
+/// manifest.
 fn is_crate(part: &str) -> bool {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(part).join("Cargo.toml").exists()
 }
 
-/// Parts that may name everything: the wiring and the programs.
+/// Modules that may import anything: the wiring and the binaries.
 const FREE: &[&str] = &["node", "stop", "bin", "lib"];
 
-/// Parts that may name generated types. They come from `pb`, and `convert` turns them into types
-/// of the domain; the others are where RPCs are sent and served.
+/// Modules that may use generated protobuf types. `pb` defines them and `convert` maps them to
+/// domain types; the others send or serve RPCs.
 const GENERATED: &[&str] =
     &["pb", "api", "raft", "session", "controller", "client", "cli", "routing", "backups"];
 
-/// Crates with one owner: a change of theirs must stay within it.
+/// External crates and the only modules that may use them, so that a change in one stays contained.
 const OWNERS: &[(&str, &[&str])] = &[
     ("openraft", &["raft"]),
     ("openraft_rt_tokio", &["raft", "node"]),
     ("rocksdb", &["raft"]),
-    // The tests of the proxy are clients.
+    // The proxy's tests act as clients.
     ("tokio_postgres", &["postgres", "proxy", "backup"]),
     ("prost", GENERATED),
     ("tonic_prost", GENERATED),
@@ -105,7 +106,7 @@ const OWNERS: &[(&str, &[&str])] = &[
     ("clap_mangen", &["cli"]),
 ];
 
-/// One path that a source file names, and where.
+/// A path used in a source file, and its location.
 struct Named {
     part: String,
     at: String,
@@ -124,8 +125,8 @@ fn sources(dir: &Path, out: &mut Vec<PathBuf>) {
     }
 }
 
-/// Blanks comments and the content of texts, and keeps every line where it is. Raw texts and
-/// character literals are treated as far as this code base uses them.
+/// Blanks comments and string contents, preserving line numbers. Handles raw strings and character
+/// literals as far as this code base uses them.
 fn code_only(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut chars = text.chars().peekable();
@@ -150,7 +151,7 @@ fn code_only(text: &str) -> String {
                 }
             }
             '\'' => {
-                // A character, unless it is a lifetime.
+                // A character literal, unless it is a lifetime.
                 let mut ahead = chars.clone();
                 let first = ahead.next();
                 if first == Some('\\') || ahead.next() == Some('\'') {
@@ -188,7 +189,7 @@ fn code_only(text: &str) -> String {
     out
 }
 
-/// After an `r`: skips a raw text if one begins here.
+/// Skips a raw string, if one starts after the `r` that was just read.
 fn raw_text(chars: &mut std::iter::Peekable<std::str::Chars<'_>>, out: &mut String) -> bool {
     let mut ahead = chars.clone();
     let mut hashes = 0;
@@ -244,7 +245,7 @@ fn flatten(prefix: &str, tree: &str, out: &mut Vec<String>) {
     }
 }
 
-/// Every path with `::` that one file names, in `use` or in the code, with its line.
+/// Returns every path containing `::` in a file, in `use` or in code, with its line.
 fn named(file: &Path, src: &Path) -> Vec<Named> {
     let relative = file.strip_prefix(src).unwrap();
     let part = relative.components().next().unwrap().as_os_str().to_string_lossy();
@@ -273,7 +274,7 @@ fn named(file: &Path, src: &Path) -> Vec<Named> {
             at += end;
             continue;
         }
-        // A path in the code: words with `::` between.
+        // A path in code: identifiers separated by `::`.
         let mut length = word;
         while rest[length..].starts_with("::") {
             let tail = &rest[length + 2..];
@@ -293,8 +294,7 @@ fn named(file: &Path, src: &Path) -> Vec<Named> {
     out
 }
 
-/// All paths that the code names, with `super` and `self` left out: they stay within a part unless
-/// they climb out of it, which `climbs_out` judges.
+/// Returns the paths used in all source files.
 fn all() -> Vec<Named> {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut files = Vec::new();
@@ -307,7 +307,7 @@ fn allowed(entry: &str, target: &str) -> bool {
     target == entry || target.strip_prefix(entry).is_some_and(|rest| rest.starts_with("::"))
 }
 
-/// Why `named` is against the table; `None` where it is not.
+/// Returns a message if `named` violates the import table.
 fn against_table(named: &Named) -> Option<String> {
     let target =
         named.path.strip_prefix("crate::").or_else(|| named.path.strip_prefix("quorate::"))?;
@@ -339,8 +339,8 @@ fn the_table_of_imports_holds() {
 
 #[test]
 fn a_part_is_not_left_by_super() {
-    // `super` of a module directly in a part reaches the part; one more reaches the crate's root,
-    // where the table could be gone around.
+    // From a direct child of a top-level module, `super` reaches that module. One more reaches the
+    // crate root, which would bypass the table.
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let wrong: Vec<String> = all()
         .iter()
@@ -360,19 +360,20 @@ fn a_part_is_not_left_by_super() {
     assert!(wrong.is_empty(), "super leaves the part:\n{}", wrong.join("\n"));
 }
 
-/// Which other crates it may name, its own manifest says.
+/// The external crates that `domain` may use are listed in its manifest.
 #[test]
 fn the_domain_is_pure() {
     let wrong: Vec<String> = all()
         .iter()
-        // Its tests read how long they are to walk.
+        // Its tests read the number of iterations from the environment.
         .filter(|n| n.part == "domain" && !n.at.contains("_test.rs:") && impure(&n.path))
         .map(|n| format!("{}: {}", n.at, n.path))
         .collect();
     assert!(wrong.is_empty(), "the domain names what it may not:\n{}", wrong.join("\n"));
 }
 
-/// Parts of `std` that read time, files, the network or the process.
+/// Checks for parts of `std` that access time, files, the network or the process, or that iterate
+/// in random order.
 fn impure(path: &str) -> bool {
     const IMPURE: &[&str] = &[
         "std::fs",

@@ -1,8 +1,8 @@
-//! Whole clusters: three daemons, three PostgreSQL, real clients, real faults.
+//! End-to-end cluster tests: three daemons, three PostgreSQL servers, real clients and real faults.
 //!
-//! Each test has a cluster of its own and several scenarios on it, each of which ends in a healed
-//! cluster whose rows are all judged. Run one at a time: two clusters on few cores would make each
-//! other's leases run out.
+//! Each test runs several scenarios on its own cluster. Each scenario ends with a healed cluster
+//! whose rows are all verified. Limit concurrency: on few cores, parallel clusters make each
+//! other's leases expire.
 
 // Tests of real processes wait in real time.
 #![allow(clippy::disallowed_methods)]

@@ -1,4 +1,4 @@
-//! What `make compare` makes of its measurements.
+//! Tests of how `make compare` evaluates and presents its measurements.
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,5 @@
-//! Every file under `cluster-configs/` is a configuration that is accepted, and the ones that
-//! belong together agree where they must.
+//! Checks that every example in `cluster-configs/` is valid and that related examples are
+//! consistent.
 
 use std::path::{Path, PathBuf};
 
@@ -18,7 +18,7 @@ fn only(config: &Config) -> &ClusterSpec {
     config.clusters.values().next().unwrap()
 }
 
-/// All `.toml` files below `dir`.
+/// Lists the `.toml` files in `dir`, recursively.
 fn files(dir: &Path) -> Vec<PathBuf> {
     let mut out = Vec::new();
     for entry in std::fs::read_dir(dir).unwrap() {
@@ -38,7 +38,7 @@ fn every_file_is_accepted() {
     assert!(files.len() >= 7, "{files:?}");
     for file in files {
         let config = Config::load(&file).unwrap_or_else(|e| panic!("{e}"));
-        // A member that joins later is the one thing that the examples are warned of.
+        // The only warning allowed is the one for a member that joins later.
         let odd = |key: &str| key.starts_with("member[") && key.ends_with(".name");
         assert!(config.warnings.iter().all(|w| odd(&w.key)), "{:?}", config.warnings);
     }

@@ -1,4 +1,4 @@
-//! The driver of a real database, directly: two members, each PostgreSQL under a guard of its own.
+//! Direct tests of the PostgreSQL driver, with real servers that each run under their own guard.
 #![allow(clippy::disallowed_methods)] // tests of real processes wait in real time
 
 mod archive;

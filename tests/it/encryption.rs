@@ -1,5 +1,5 @@
-//! Connections between nodes: encrypted where both can, refused where that is required and one cannot,
-//! and told apart by a sentence.
+//! Tests TLS between nodes: it is used when both sides support it, can be required, and every
+//! refusal states its reason.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -20,12 +20,12 @@ use tonic::service::Routes;
 use crate::raft_group::{Rt, run};
 
 const TOKEN: &str = "a-token-that-nobody-may-read";
-/// What a plain connection between nodes begins with.
+/// HTTP/2 connection preface, which starts an unencrypted connection between nodes.
 const HTTP: &str = "PRI * HTTP/2.0";
 const PATIENCE: Duration = Duration::from_secs(10);
 const WITHIN: Duration = Duration::from_secs(600);
 
-/// A node as versions before this one are: without certificates.
+/// Returns the identity of an older version, which has no certificates.
 fn old() -> Identity {
     Identity::new("cp", TOKEN).unwrap()
 }
@@ -34,7 +34,7 @@ fn of(control_plane: &str, seed: u8) -> Identity {
     with(control_plane, &[seed])
 }
 
-/// A node that has these secrets, the wanted one first.
+/// Returns an identity with these secrets, the preferred one first.
 fn with(control_plane: &str, secrets: &[u8]) -> Identity {
     let seed = |secret: &u8| Seed { id: (*secret).into(), key: [*secret; 32] };
     let seeds: Vec<Seed> = secrets.iter().map(seed).collect();
@@ -46,7 +46,7 @@ fn new() -> Identity {
     of("cp", 7)
 }
 
-/// A node that answers others, and takes no part in a group.
+/// Starts a node that serves RPCs but is in no Raft group, and returns its address.
 async fn node(identity: &Identity) -> String {
     let listener = quorate_net::bind("127.0.0.1:0").await.unwrap();
     let address = listener.address.to_string();
@@ -58,7 +58,7 @@ async fn node(identity: &Identity) -> String {
     address
 }
 
-/// What `caller` is told by the node at `address`.
+/// Calls the node at `address` as `caller`. Returns the reason if the caller is refused.
 async fn asks(caller: &Identity, address: &str) -> Result<(), String> {
     let options = DialOptions { connect_timeout: PATIENCE, ..DialOptions::default() };
     let transport = quorate_node::rpc::agent_client::GrpcTransport::new(caller.clone(), options);
@@ -69,7 +69,7 @@ async fn asks(caller: &Identity, address: &str) -> Result<(), String> {
     }
 }
 
-/// Passes everything on to `address`, and keeps what callers sent.
+/// Starts a relay to `address` that records what callers send.
 async fn listener_on_the_way(address: String) -> (String, Arc<Mutex<Vec<u8>>>) {
     let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let own = front.local_addr().unwrap().to_string();
@@ -108,7 +108,7 @@ fn nobody_on_the_way_reads_what_nodes_say() {
         assert_eq!(asks(&new(), &address).await, Ok(()));
         assert!(!heard.lock().unwrap().is_empty());
         assert!(!has(&heard, HTTP));
-        // What is looked for is there where it can be read.
+        // Control case: the preface is visible on an unencrypted connection.
         let (address, heard) = listener_on_the_way(node).await;
         assert_eq!(asks(&old(), &address).await, Ok(()));
         assert!(has(&heard, HTTP));
@@ -132,7 +132,7 @@ fn nodes_of_two_versions_talk_until_encryption_is_required() {
             }
             assert_eq!(asks(&ours, &here).await, Ok(()));
         }
-        // Both are named: who called in clear text, and who was called.
+        // Both the unencrypted caller and the unencrypted callee are listed.
         let plain = ours.protection().plain_within(WITHIN);
         assert_eq!(plain, ["127.0.0.1".to_owned(), there]);
     });
@@ -144,7 +144,7 @@ fn a_new_secret_comes_in_node_by_node() {
         let (here, there) = (of("cp", 1), of("cp", 1));
         let address = node(&there).await;
         here.protection().require(true);
-        // One that stands: it goes on while what is shown changes.
+        // One long-lived transport must keep working while the certificates change.
         let options = DialOptions { connect_timeout: PATIENCE, ..DialOptions::default() };
         let standing = quorate_node::rpc::agent_client::GrpcTransport::new(here.clone(), options);
         let ask = || async {
@@ -180,7 +180,7 @@ fn clients_are_shown_the_operators_certificate_and_nodes_their_own() {
             &certificate.pem(),
             &key.serialize_pem(),
             "db1.example.org",
-            // In 2027.
+            // A time in 2027.
             Duration::from_secs(1_800_000_000),
         );
         identity.show_to_clients(own.unwrap());
@@ -209,7 +209,7 @@ fn strangers_are_told_what_is_wrong() {
         assert_eq!(stranger(of("other", 7)).await, "this is another control plane");
         let why = "the secret of the control plane does not match";
         assert_eq!(stranger(of("cp", 8)).await, why);
-        // Whoever shows no certificate is as good as one who does not encrypt.
+        // A caller without a certificate is treated like an unencrypted one.
         let plain = Identity::new("cp", "another-token").unwrap();
         assert_eq!(stranger(plain).await, "the token of the control plane does not match");
     });

@@ -1,4 +1,4 @@
-//! `hactl events` and `hactl doctor` as processes, beside fake nodes.
+//! Runs `hactl events` and `hactl doctor` against fake nodes.
 
 #![allow(clippy::disallowed_methods)] // tests run on tokio, over real sockets
 
@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use crate::fake_node::{Fake, Served, main_cluster, member};
 
-/// Longest wait for a line.
+/// Timeout for one line of output.
 const LIMIT: Duration = Duration::from_secs(20);
 
 fn hactl(args: &str, endpoints: &str) -> Command {
@@ -39,7 +39,7 @@ fn happens(fake: &Fake, id: u64) {
     });
 }
 
-/// `hactl events --follow`, line by line.
+/// A running `hactl events --follow`, read line by line.
 struct Follower {
     child: Child,
     lines: Receiver<String>,
@@ -72,7 +72,7 @@ impl Follower {
         event["id"].as_u64().unwrap()
     }
 
-    /// Waits until it has noted something.
+    /// Waits for a line on stderr that contains `part`.
     fn note(&self, part: &str) {
         while !self.notes.recv_timeout(LIMIT).expect(part).contains(part) {}
     }
@@ -97,12 +97,12 @@ async fn events_are_followed_from_node_to_node() {
     }
     assert_eq!(follower.next_id(), 6);
 
-    // The node that serves the watch is gone; the other knows what happened meanwhile.
+    // The node that serves the watch stops. The other node has the events since then.
     drop(first);
     happens(&second.fake, 7);
     assert_eq!(follower.next_id(), 7);
 
-    // Events that nobody has any more are not passed over in silence.
+    // Events that are no longer retained are reported as a gap.
     happens(&second.fake, 10);
     assert_eq!(follower.next_id(), 10);
     follower.note("2 events, 8 to 9, are not kept any more");

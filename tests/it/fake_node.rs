@@ -1,5 +1,5 @@
-//! A node that is not one: real state and the real `apply`, and switches for what may go wrong.
-//! For the tests of the API, of its client and of `hactl`, where no PostgreSQL is needed.
+//! A fake node with real state, the real `apply` and injectable failures, for tests of the API, its
+//! client and `hactl` that need no PostgreSQL.
 
 #![allow(clippy::disallowed_methods)] // tests run on tokio, over real sockets
 
@@ -38,11 +38,11 @@ pub fn member(name: &str) -> MemberName {
 
 const WALL: WallMillis = WallMillis(1_790_000_000_000);
 
-/// What a fake does when it is asked to propose.
+/// How the fake node handles proposals.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Proposals {
     Apply,
-    /// Applies, and does not say so.
+    /// Applies the command but reports an unknown outcome.
     Unclear,
     Unavailable,
 }
@@ -80,7 +80,7 @@ impl Fake {
         Self::new("n2", Leadership { leader, term: 7, ..Leadership::default() })
     }
 
-    /// Changes what the node knows.
+    /// Modifies the node's view.
     pub fn learn(&self, change: impl FnOnce(&mut View)) {
         self.view.send_if_modified(|view| {
             change(Arc::make_mut(view));
@@ -128,7 +128,7 @@ impl Source for Fake {
     }
 }
 
-/// Three members, a is primary of epoch 3, b and c stream.
+/// Returns a state with three members: `a` is the primary of epoch 3, and `b` and `c` are standbys.
 fn state() -> ControlState {
     let names = ["a", "b", "c"];
     let spec = ClusterSpec::of(names.map(member).to_vec());
@@ -210,7 +210,7 @@ fn report(condition: Condition) -> Report {
     }
 }
 
-/// What the leader knows of that: c is a mebibyte behind, and reports a problem.
+/// Returns the leader's view of that state, in which `c` lags by 1 MiB and reports a problem.
 fn view() -> View {
     let now = BootTime::from_nanos(100_000_000_000);
     let end = 0x300_0000;
@@ -253,7 +253,7 @@ fn view() -> View {
     let controller = |id, name: &str, last_contact| Controller {
         id,
         name: name.to_owned(),
-        // Nobody listens there: a client that looks for a leader asks them.
+        // A closed port, because a client that searches for the leader tries these addresses.
         address: format!("127.0.0.{id}:1"),
         is_leader: id == 1,
         last_contact,
@@ -274,7 +274,7 @@ fn view() -> View {
     }
 }
 
-/// A server over a fake. It ends when this is dropped.
+/// A gRPC server for a fake node. It stops on drop.
 pub struct Served {
     pub fake: Arc<Fake>,
     pub address: SocketAddr,
@@ -302,7 +302,7 @@ impl Served {
         tonic::transport::Endpoint::from_shared(url).unwrap().connect().await.unwrap()
     }
 
-    /// Waits until the server has ended in order.
+    /// Waits until the server has shut down gracefully.
     pub async fn ended(mut self) {
         (&mut self.task).await.unwrap();
     }

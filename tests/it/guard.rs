@@ -1,4 +1,4 @@
-//! The guard with real processes: every claim about fencing is judged process by process.
+//! Tests the guard with real processes. Every fencing guarantee is verified per process.
 #![allow(clippy::disallowed_methods)] // tests of real processes wait in real time
 
 mod fencing;

@@ -1,5 +1,5 @@
-//! `hactl` as a process: usage, configuration, what it says when nobody answers, and what it makes
-//! of the answers of a fake node.
+//! Runs `hactl` as a process: usage, configuration, unreachable endpoints, and output for the
+//! responses of a fake node.
 
 #![allow(clippy::disallowed_methods)] // tests run on tokio, over real sockets
 
@@ -11,7 +11,7 @@ use quorate_types::WallMillis;
 
 use crate::fake_node::{Fake, Served, member};
 
-/// `hactl` with a clean environment; standard input is no terminal.
+/// Builds a `hactl` command with a clean environment and no terminal on stdin.
 fn hactl(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_hactl"));
     command.args(args).stdin(Stdio::null()).env_clear().env("XDG_CONFIG_HOME", "/nonexistent");
@@ -24,7 +24,7 @@ fn run(command: &mut Command) -> (Option<i32>, String, String) {
     (status.code(), text(&stdout), text(&stderr))
 }
 
-/// A port on which nobody listens.
+/// Returns the address of a closed local port.
 fn silent_endpoint() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     listener.local_addr().unwrap().to_string()
@@ -102,7 +102,7 @@ fn endpoints_come_from_the_file_unless_they_are_given() {
 
 #[test]
 fn a_port_that_is_not_ours_is_no_control_plane() {
-    // It takes connections and never says anything.
+    // The listener accepts connections but never responds.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let (code, _, err) = run(&mut hactl(&["status", "-e", &address, "--timeout", "500ms"]));
@@ -128,7 +128,7 @@ fn ps_says_that_nothing_runs_only_where_a_member_would() {
     assert!(code == Some(1) && err.contains("guard.json"), "{err}");
 }
 
-/// Runs `hactl` beside the servers, which live in this process.
+/// Runs `hactl` on a blocking thread, because the fake servers run in this process.
 async fn beside(endpoint: impl ToString, args: &str) -> (Option<i32>, String, String) {
     let endpoint = endpoint.to_string();
     let args: Vec<String> = args.split(' ').map(str::to_owned).collect();
@@ -155,7 +155,7 @@ async fn exit_codes_say_what_became_of_it() {
         ("switchover --yes --to a", 1, "rule: switchover.target-is-standby"),
         ("switchover --yes --to A", 2, "rule: request.valid"),
         ("failover --yes", 1, "rule: failover.primary-gone"),
-        // It begins, and nobody ends it.
+        // The switchover starts, but nothing completes it.
         ("switchover --yes --to b --timeout 2s", 4, "operation 1 has not ended in time"),
         ("switchover --yes --to b", 1, "rule: operation.one-at-a-time"),
     ];
@@ -177,14 +177,14 @@ async fn without_a_leader_what_is_agreed_on_is_shown() {
     assert!(code == Some(3) && err.contains("no leader answered in time"), "{err}");
 }
 
-/// The majority is gone, and the one that is left still names its old leader.
+/// The majority is lost, and the remaining node still names its old leader.
 #[tokio::test]
 async fn without_a_majority_the_time_for_an_answer_is_not_waited_out() {
     let lone = Served::new(Fake::follower_of(Some(silent_endpoint().parse().unwrap()))).await;
     for (command, code) in
         [("status", 3), ("explain", 3), ("doctor", 2), ("node list", 3), ("history", 0)]
     {
-        // Whoever waited for all of it would never end here.
+        // A command that waited for the whole timeout would hang the test.
         let (got, out, err) = beside(lone.address, &format!("{command} --timeout 60m")).await;
         assert_eq!(got, Some(code), "{command}: {out}{err}");
         for dead in ["leader n1", "takes n1"] {
@@ -230,13 +230,14 @@ async fn output_for_programs_can_be_read_by_programs() {
     assert_eq!((code, out.as_str()), (Some(1), ""));
 }
 
-/// What the manual says of `hanode`. Its tests of `hactl` are beside the command line.
+/// Checks that every `hanode` command line in the manual parses. The equivalent test for `hactl` is
+/// in the CLI module.
 #[test]
 fn every_hanode_command_of_the_manual_is_one() {
     let docs = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("docs");
     let mut seen = std::collections::BTreeSet::new();
     for entry in std::fs::read_dir(docs).unwrap() {
-        // Pictures have no commands.
+        // Skip images.
         let Ok(text) = std::fs::read_to_string(entry.unwrap().path()) else { continue };
         for (i, part) in text.split("```").enumerate() {
             let code: Vec<&str> = match i % 2 {
@@ -250,7 +251,7 @@ fn every_hanode_command_of_the_manual_is_one() {
     }
     assert!(seen.len() >= 5, "{seen:?}");
     for line in seen {
-        // The help asks for nothing that is missing, and does nothing.
+        // With `--help`, required arguments may be missing and nothing is executed.
         let mut command = Command::new(env!("CARGO_BIN_EXE_hanode"));
         let (code, _, err) = run(command.args(line.split_whitespace()).arg("--help"));
         assert_eq!(code, Some(0), "hanode {line}: {err}");

@@ -1,4 +1,4 @@
-//! Integration tests: one binary, since each that links RocksDB costs minutes.
+//! Integration tests. They share one binary because linking RocksDB takes minutes per binary.
 
 mod api;
 mod architecture;

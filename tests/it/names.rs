@@ -1,4 +1,4 @@
-//! Names of hosts while the resolver is away.
+//! Tests the DNS cache while the resolver is unreachable.
 
 #![allow(clippy::disallowed_methods)] // a test of the real resolver
 
@@ -11,13 +11,13 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use quorate_host::resolver;
 
-/// Where the child finds the state of its node.
+/// Environment variable that passes the node's state directory to the child process.
 const CHILD: &str = "QUORATE_TEST_NAMES";
 const NAME: &str = "names::known_names_lead_somewhere_while_the_resolver_is_away";
 const LIMIT: Duration = Duration::from_secs(20);
 
-/// A node learns the names of hosts, and is started again after the resolver was lost: it listens where
-/// it did, and reaches whom it did. A name that was never known leads nowhere.
+/// A node caches host names and restarts after the resolver has become unreachable. It can still
+/// bind and connect to those names. A name that was never resolved fails.
 #[test]
 fn known_names_lead_somewhere_while_the_resolver_is_away() {
     if let Some(dir) = std::env::var_os(CHILD) {
@@ -28,7 +28,7 @@ fn known_names_lead_somewhere_while_the_resolver_is_away() {
     }
     let temporary = tempfile::tempdir().unwrap();
     let at = |name: &str| temporary.path().join(name);
-    // Nobody is there.
+    // No name server listens on this address.
     let conf = "nameserver 127.0.0.7\noptions timeout:1 attempts:1\n";
     std::fs::write(at("resolv.conf"), conf).unwrap();
     for known in ["db.test", ""] {
@@ -36,7 +36,8 @@ fn known_names_lead_somewhere_while_the_resolver_is_away() {
         let files = [(at("hosts"), "/etc/hosts"), (at("resolv.conf"), "/etc/resolv.conf")];
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["--exact", NAME, "--nocapture"]).env(CHILD, temporary.path());
-        // SAFETY: system calls only; the paths were made before.
+        // SAFETY: the closure makes only system calls, and the paths were allocated before the
+        // fork.
         unsafe {
             command.pre_exec(move || {
                 unshare(CloneFlags::CLONE_NEWNS)?;

@@ -1,5 +1,6 @@
-//! The Debian package: built from the programs that are tested, installed in a root of its own,
-//! upgraded over a running cluster, purged. What is looked at is in tests/package/lifecycle.sh.
+//! Tests the Debian package: builds it from the binaries under test, installs it in a separate
+//! root, upgrades it under a running cluster and purges it. The checks are in
+//! `tests/package/lifecycle.sh`.
 
 #![allow(clippy::disallowed_methods)] // a script is waited for
 
@@ -24,7 +25,7 @@ fn run(command: &mut Command) {
 
 #[test]
 fn installed_upgraded_and_purged_without_an_outage() {
-    // SAFETY: it only reads.
+    // SAFETY: `geteuid` takes no arguments and cannot fail.
     if unsafe { libc::geteuid() } != 0 {
         quorate_testkit::skip!("installing a package needs root");
     }

@@ -1,4 +1,4 @@
-//! The page in a real browser, over nodes that are not real: each state that it can show.
+//! Tests every state of the web UI in a real browser, against fake nodes.
 
 // Tests wait in real time.
 #![allow(clippy::disallowed_methods)]
@@ -24,7 +24,7 @@ use crate::fake_node::{Fake, main_cluster};
 
 const PORT: u16 = 8008;
 
-/// A node that leads, and the addresses of it and its members: none but those of the test.
+/// Returns a fake leader whose controllers and members use only this test's loopback addresses.
 fn node(network: &Loopback) -> Arc<Fake> {
     let fake = Fake::leader();
     fake.learn(|view| {
@@ -45,7 +45,7 @@ fn node(network: &Loopback) -> Arc<Fake> {
     fake
 }
 
-/// A node with its page. All of it ends when this is dropped.
+/// HTTP server with the web UI of a fake node. It stops on drop.
 struct Site(Option<tokio::runtime::Runtime>);
 
 impl Site {
@@ -76,7 +76,7 @@ impl Drop for Site {
     }
 }
 
-/// The headline of the page.
+/// JavaScript expression for the headline.
 const HEADLINE: &str = "document.querySelector('h1')?.textContent";
 
 #[test]
@@ -93,28 +93,28 @@ fn every_state_is_shown_and_text_of_users_stays_text() {
     browser.sees("the disk is almost full");
     browser.sees("None yet.");
 
-    // Names of people are theirs.
+    // User names are shown as text, not interpreted as HTML.
     let markup = "<img src=x onerror=document.title=1><b>eve</b>";
     let paused = Paused { by: markup.to_owned(), at: WallMillis(1), until: None };
     fake.change(|cluster| cluster.paused = Some(paused));
     browser.sees(&format!("paused by {markup}"));
     assert_eq!(browser.value("document.querySelectorAll('img, h1 b').length"), 0);
 
-    // Its node dies: the page goes on with the next one.
+    // When its node stops, the web UI continues with the next node.
     drop(site);
     fake.change(|cluster| cluster.paused = None);
     let gone = format!("!{HEADLINE}.includes('paused')");
     browser.until("the page is told by the other node", SOON, &gone);
     browser.sees("To act, open the page of");
 
-    // Nobody leads.
+    // No controller is the leader.
     fake.learn(|view| {
         view.leadership = Default::default();
         view.clusters = Arc::default();
     });
     browser.sees("No controller leads, so nobody knows how it is; a was the last primary");
 
-    // Many clusters, of which one has no data.
+    // Many clusters, one of which has no primary.
     fake.learn(|view| {
         let state = Arc::make_mut(&mut view.state);
         let one = state.clusters[&main_cluster()].clone();
@@ -145,7 +145,7 @@ fn whoever_has_a_key_acts_and_only_on_what_he_has_seen() {
     let network = Loopback::take();
     let host = network.host(1);
     let fake = node(&network);
-    // What the control plane keeps of this key is its digest.
+    // The control plane stores only the digest of a token.
     let key = format!("quorate.ann.{}", "ab".repeat(32));
     fake.learn(|view| {
         let keys = &mut Arc::make_mut(&mut view.state).access.keys;
@@ -169,11 +169,11 @@ fn whoever_has_a_key_acts_and_only_on_what_he_has_seen() {
     browser.click("dialog .main");
     browser.sees("ann (operator)");
 
-    // The dry run is shown first, and the best is offered.
+    // The dry run is shown first and offers the best candidate.
     browser.click("[data-act=switchover]");
     browser.sees("Make b the primary?");
     assert!(fake.cluster().operation.is_none());
-    // The epoch moves on while the question stands.
+    // The epoch changes while the confirmation dialog is open.
     fake.change(|cluster| {
         cluster.epoch = Epoch(4);
         cluster.tenure.as_mut().unwrap().epoch = Epoch(4);

@@ -1,4 +1,4 @@
-//! The PostgreSQL layer against a real server.
+//! Tests the PostgreSQL layer against real servers.
 
 // Tests against real processes wait in real time.
 #![allow(clippy::disallowed_methods)]

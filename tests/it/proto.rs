@@ -1,15 +1,15 @@
-//! The comments in `proto/` are the reference of the API: whatever can be named has one.
+//! Checks that every item in `proto/` has a comment, because those comments are the API reference.
 
 use prost::Message;
 use prost_types::FileDescriptorSet;
 use prost_types::source_code_info::Location;
 
-/// Numbers of fields in descriptor.proto: paths of locations are made of them.
+/// Field numbers in `descriptor.proto`, which make up the paths of source locations.
 const MESSAGES: i32 = 4;
 const ENUMS: i32 = 5;
 const SERVICES: i32 = 6;
 
-/// Whether the path names a message, a field, an enum, one of its values, a service or a call.
+/// Checks whether the path names a message, field, enum, enum value, service or method.
 fn is_item(path: &[i32]) -> bool {
     matches!(path, [MESSAGES | ENUMS | SERVICES, _] | [MESSAGES | ENUMS | SERVICES, _, 2, _])
 }

@@ -1,4 +1,4 @@
-//! Clients of whole clusters, by way of the proxy.
+//! Tests of clients that connect to whole clusters through the proxy.
 
 // Tests of real processes wait in real time.
 #![allow(clippy::disallowed_methods)]
@@ -19,7 +19,7 @@ use quorate_harness::{
     SOON, Writer, application, postgres_program, process, put, restart_timing, until, until_seen,
 };
 
-/// A program that ends with the test.
+/// A child process that is killed on drop.
 struct Program(Child);
 
 impl Drop for Program {
@@ -29,7 +29,7 @@ impl Drop for Program {
     }
 }
 
-/// A cluster with a proxy on each node.
+/// Starts a cluster with a proxy on each node.
 async fn start(name: &str) -> Cluster {
     Cluster::start(name, &Options { proxies: true, ..Options::default() }).await
 }
@@ -43,7 +43,7 @@ async fn enter(endpoint: Endpoint) -> Conn {
     until("a client is let in", SOON, || async { Conn::open(&config).await.ok() }).await
 }
 
-/// The process that has the ports of a node.
+/// Returns the proxy process that currently owns the node's ports.
 async fn proxy(node: &Node) -> Proc {
     let file = node.state_dir().join("run").join("proxy.pid");
     let look = || Proc::find(fs::read_to_string(&file).ok()?.trim().parse().ok()?);
@@ -52,8 +52,8 @@ async fn proxy(node: &Node) -> Proc {
 
 const SERVER: &str = "SELECT current_setting('cluster_name')";
 
-/// A switchover and a failover under a small load. Clients go on by the same address, and nobody stays with a
-/// deposed primary.
+/// Runs a switchover and a failover under light load. Clients keep using one address, and no
+/// session stays on a demoted primary.
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_follow_the_primary() {
     let cluster = start("clients_follow_the_primary").await;
@@ -62,7 +62,7 @@ async fn clients_follow_the_primary() {
     let first = cluster.primary().await;
     let others = cluster.standbys().await;
     let (second, way) = (others[0], others[1]);
-    // By one address, of a node that never leads here.
+    // All clients connect through one node that is not the old or the new primary.
     let through = [(Mode::Fresh, RW), (Mode::Held, RW), (Mode::Held, POOL), (Mode::Held, AUTO)];
     let mut writers: Vec<Writer> = through
         .map(|(mode, by)| Writer::start(mode, vec![port(way, by)], cluster.journal.clone()))
@@ -95,7 +95,7 @@ async fn clients_follow_the_primary() {
     let answer = cluster.switchover(&second.member).await;
     assert_eq!(answer.code, 0, "{answer:?}");
     cluster.rows_flow(20).await;
-    // Nobody has noticed anything, and who was there is still there.
+    // No client saw an error, and the existing session was migrated.
     let missed = cluster.journal.entries();
     let missed = missed.iter().filter(|e| !matches!(e.outcome, Outcome::Acknowledged { .. }));
     let missed: Vec<_> = missed.collect();
@@ -110,7 +110,7 @@ async fn clients_follow_the_primary() {
     second.tree().postmaster().signal(libc::SIGKILL);
     cluster.new_epoch(between.epoch()).await;
     cluster.rows_flow(20).await;
-    // It is with the next primary, which may be the crashed member, or was ended.
+    // The session either moved to the new primary, which may be the crashed member, or was closed.
     let next = format!("main/{}", cluster.primary().await.member);
     let follows = || async {
         match held.rows(SERVER).await {
@@ -124,7 +124,7 @@ async fn clients_follow_the_primary() {
     assert!(first.daemon().is_alive());
 }
 
-/// No node has a proxy, and still the primary waits for the one on the host of an application.
+/// The primary waits for a proxy on an application host even though no node runs one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_switchover_waits_for_a_slow_transaction() {
     let cluster = Cluster::start("a_switchover_waits", &Options::default()).await;
@@ -158,7 +158,7 @@ async fn a_switchover_waits_for_a_slow_transaction() {
         until("the primary waits", HEAL, waits).await;
         slow.must("INSERT INTO slow VALUES (2); SELECT pg_sleep(1)").await;
         slow.must("COMMIT").await;
-        // Long before its time is up.
+        // The primary stops long before `drain_ms` expires.
         until_seen("the primary has stopped", SOON, || slow.is_closed().then_some(())).await;
     };
     let (answer, ()) = tokio::join!(cluster.switchover(&second.member), commits);
@@ -204,7 +204,8 @@ async fn refused_logins_are_logged_and_a_trusted_proxy_is_reported() {
     assert!(after.starts_with("127.0.0.1 sqlstate=28000 cluster="), "{line}");
 }
 
-/// The proxies hear nothing any more, and the primary goes on by its peers.
+/// With all controllers down, the proxies keep their last routes and failsafe keeps the primary
+/// running.
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_are_served_without_any_controller() {
     let lines = vec!["failsafe = true".to_owned()];
@@ -226,7 +227,7 @@ async fn clients_are_served_without_any_controller() {
     let silences = || way.daemon_log().matches("clients are led by what was known last").count();
     let before = silences();
     cluster.controllers()[0].kill_daemon().await;
-    // That takes longer than a lease.
+    // Detecting this takes longer than a lease.
     until_seen("the proxy is cut off", SOON, || (silences() > before).then_some(())).await;
     let writes = "SELECT current_setting('cluster_name'), txid_current()";
     assert_eq!(held.must(writes).await, server);
@@ -236,7 +237,7 @@ async fn clients_are_served_without_any_controller() {
     assert_eq!(enter(port(way, RO)).await.must("SELECT pg_is_in_recovery()").await, "t");
 }
 
-/// The proxy and the daemon end each by itself, and neither takes the other along.
+/// The proxy and the daemon each survive the other's exit.
 #[tokio::test(flavor = "multi_thread")]
 async fn proxy_and_daemon_do_without_each_other() {
     let options = Options { proxies: true, timing: restart_timing(), ..Options::default() };
@@ -257,7 +258,7 @@ async fn proxy_and_daemon_do_without_each_other() {
     node.start();
     let changed = || async { (proxy(node).await != own).then_some(()) };
     until("the next proxy has the ports", SOON, changed).await;
-    // The one before goes on for its clients, and only for them.
+    // The old proxy keeps serving its existing clients, and only those.
     assert_eq!(client.must("SELECT 1").await, "1");
     assert_eq!(enter(port(node, RW)).await.must("SELECT 1").await, "1");
     drop(client);

@@ -1,4 +1,4 @@
-//! Clients in another language: the examples in examples/python against real nodes.
+//! Runs the Python client examples in `examples/python` against real nodes.
 
 #![allow(clippy::disallowed_methods)] // tests run on tokio, over real sockets
 
@@ -7,14 +7,14 @@ use std::process::Command;
 
 use quorate_harness::{Cluster, HEAL, Options, until};
 
-/// Runs an example against a node: exit code, standard output, standard error.
+/// Runs an example against a node and returns its exit code, stdout and stderr.
 async fn example(endpoint: &str, args: &str) -> (Option<i32>, String, String) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let (script, args) = args.split_once(' ').expect("a verb");
     let mut command = Command::new(root.join("scripts/python.sh"));
     command.arg(root.join("examples/python").join(script));
     command.args(["--endpoint", endpoint]).args(args.split(' '));
-    // The checkout is not written to.
+    // Do not write bytecode into the checkout.
     command.env("PYTHONDONTWRITEBYTECODE", "1");
     let run = tokio::task::spawn_blocking(move || command.output().expect("python.sh"));
     let output = run.await.expect("no panic");
@@ -26,13 +26,14 @@ async fn example(endpoint: &str, args: &str) -> (Option<i32>, String, String) {
 async fn both_examples_show_watch_and_switch_over() {
     let cluster = Cluster::start("python", &Options::default()).await;
     let primary = cluster.primary().await.member.clone();
-    // Leadership of the control plane moves away from a new primary: not while an example asks for it.
+    // Raft leadership moves away from a new primary. Wait for that, so that it does not happen
+    // during an example.
     let elsewhere = || async {
         let leader = cluster.raft_leader().await;
         (leader.member != primary).then(|| leader.name.clone())
     };
     let leader = until("somebody else leads the control plane", HEAL, elsewhere).await;
-    // One that has to send them on.
+    // Use a follower, which must redirect the client.
     let follower = cluster.nodes.iter().find(|n| n.name != leader).expect("a follower").api();
 
     eprintln!("-- stubs that are generated from proto/");

@@ -1,5 +1,5 @@
-//! A Raft store whose disk is full: it fails at once, lets go of everything, and is opened anew in
-//! the same process, with all that was acknowledged.
+//! Tests a Raft store on a full disk: it fails immediately, releases its resources, and reopens in
+//! the same process with every acknowledged entry.
 
 // Tests of real processes wait in real time.
 #![allow(clippy::disallowed_methods)]
@@ -23,7 +23,7 @@ use quorate_types::{ClusterName, MemberName, WallMillis};
 
 type Rt = BootRuntime;
 
-/// There is nobody to call.
+/// Transport of a single-node group. Every call fails.
 struct Alone;
 
 impl Transport for Alone {

@@ -1,6 +1,6 @@
-//! Groups of Raft nodes in one process: elections, partitions, restarts, wiped stores.
+//! Tests of in-process Raft groups: elections, partitions, restarts and wiped stores.
 //!
-//! The network is a map in memory whose links can be cut; the nodes are the production ones.
+//! The nodes are the production code. The network is an in-memory map whose links can be cut.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -29,7 +29,7 @@ use tonic::service::Routes;
 
 pub(crate) type Rt = BootRuntime;
 
-/// Generous: it only bounds a test that hangs.
+/// Generous timeout that only bounds a hanging test.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(40);
 pub(crate) const SHORT: Duration = Duration::from_secs(3);
 
@@ -50,7 +50,7 @@ pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool + Send) {
 pub(crate) struct Net {
     services: Mutex<BTreeMap<String, Service<Rt>>>,
     cut: Mutex<BTreeSet<(u64, String)>>,
-    /// Calls by caller and method, the lost ones as well.
+    /// Number of calls by caller and method, including dropped calls.
     calls: Mutex<BTreeMap<(u64, Method), u64>>,
     dropped: Mutex<Option<Method>>,
     reply_delay: Mutex<Duration>,
@@ -73,7 +73,7 @@ impl Net {
         self.calls.lock().unwrap().get(&(from, method)).copied().unwrap_or_default()
     }
 
-    /// Loses all calls of this method, on every link.
+    /// Drops all calls of this method on every link.
     pub(crate) fn drop_method(&self, method: Option<Method>) {
         *self.dropped.lock().unwrap() = method;
     }
@@ -113,7 +113,7 @@ impl Transport for Link {
         }
         let service = self.net.services.lock().unwrap().get(&target.address).cloned();
         let service = service.ok_or_else(gone)?;
-        // The peer goes on when the caller gives up.
+        // The peer keeps processing even if the caller cancels.
         let served = Rt::spawn(async move { service.handle(method, &payload).await });
         let reply = served.await.map_err(|_| gone())?;
         let to: u64 = target.address[1..].split(':').next().unwrap().parse().unwrap();
@@ -192,7 +192,7 @@ impl Group {
         self.nodes.remove(&id).unwrap().shutdown().await;
     }
 
-    /// The established leader among `ids`.
+    /// Waits for an established leader among `ids`.
     pub(crate) async fn leader(&self, ids: &[u64]) -> u64 {
         let mut found = None;
         until("a leader", || {
@@ -206,7 +206,7 @@ impl Group {
         found.unwrap()
     }
 
-    /// Creates one more cluster through whoever leads; gives how many there are then.
+    /// Creates another cluster through the current leader and returns the new number of clusters.
     pub(crate) async fn add(&self, ids: &[u64]) -> usize {
         let command = (self.command)();
         loop {
@@ -214,7 +214,7 @@ impl Group {
             match node.propose(command.clone(), SHORT).await {
                 Ok(Reply::Applied { .. } | Reply::Nothing) => return count(node),
                 Ok(reply) => panic!("{reply:?}"),
-                // The same command again changes nothing where it was applied after all.
+                // Retrying is safe: the command is a no-op if it was applied after all.
                 Err(e) if matches!(e, ProposeError::NotLeader { .. }) || e.is_unknown() => {
                     Rt::sleep(Duration::from_millis(20)).await
                 }
@@ -230,7 +230,8 @@ impl Group {
     }
 }
 
-/// Takes one step of a change once the group is ready for it, and gives what it was bound to.
+/// Performs one membership step once the group is ready for it, and returns the anchor that it was
+/// bound to.
 async fn take_step(leader: &Handle<Rt>, step: Step, peer: Peer) -> Anchor {
     let mut bound = None;
     until("the group is ready for a step", || {
@@ -253,13 +254,13 @@ async fn take_step(leader: &Handle<Rt>, step: Step, peer: Peer) -> Anchor {
     anchor
 }
 
-/// Lets a node that runs already learn, and then vote.
+/// Adds a running node as a learner and then promotes it to voter.
 pub(crate) async fn take_in(leader: &Handle<Rt>, id: u64, peer: Peer) {
     take_step(leader, Step::AddLearner(id), peer).await;
     take_step(leader, Step::Promote(id), Peer::default()).await;
 }
 
-/// A command that shows in [`count`]: it creates a cluster with a name of its own.
+/// Returns a command that creates a uniquely named cluster, which increments [`count`].
 pub(crate) fn add() -> Command {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let spec = ClusterSpec::of(vec![MemberName::new("m1").unwrap()]);
@@ -322,7 +323,7 @@ fn a_leader_that_is_cut_off_passes_no_barrier() {
         assert!(refused.is_err(), "it is deposed and does not know it");
         group.net.heal();
         until("the old leader follows", || !group.nodes[&old].role().get().is_leader).await;
-        // The command that was never answered is gone, or came after all; nobody disagrees.
+        // The unanswered command may or may not have been committed, but all nodes agree.
         let value = group.add(&[1, 2, 3]).await;
         assert!(value == 3 || value == 4, "{value}");
         group.all_have(value).await;
@@ -341,8 +342,8 @@ fn a_leader_that_is_heard_but_hears_nobody_is_replaced() {
             let mut cut = group.net.cut.lock().unwrap();
             cut.extend(rest.iter().map(|id| (*id, address(deaf))));
         }
-        // Its heartbeats reach them all the time; it is asked for barriers, and it has an entry that
-        // it replicates again and again.
+        // The leader's heartbeats keep reaching the followers. It also gets barrier requests and
+        // keeps replicating one entry.
         let asking = group.nodes[&deaf].clone();
         drop(Rt::spawn(async move {
             let _ = asking.propose(add(), Duration::from_millis(100)).await;
@@ -352,7 +353,7 @@ fn a_leader_that_is_heard_but_hears_nobody_is_replaced() {
             }
         }));
         group.leader(&rest).await;
-        // The entry that the deaf one never heard of as stored may be in there.
+        // The old leader's entry may be committed although it never received an acknowledgment.
         let value = group.add(&rest).await;
         assert!(value == 2 || value == 3, "{value}");
         group.net.heal();
@@ -365,7 +366,7 @@ fn a_leader_that_is_heard_but_hears_nobody_is_replaced() {
 fn a_follower_that_comes_back_does_not_force_a_healthy_leader_out() {
     run(async {
         let mut group = Group::new(3);
-        // Long, so that a busy machine does not depose a healthy leader by itself.
+        // Long timeouts, so that a busy machine alone does not depose a healthy leader.
         group.options = |o| Options {
             election_min: Duration::from_secs(2),
             election_max: Duration::from_secs(3),
@@ -377,7 +378,7 @@ fn a_follower_that_comes_back_does_not_force_a_healthy_leader_out() {
         let before = group.nodes[&leader].role().get();
         let voted = group.net.calls(follower, Method::Vote);
         group.net.isolate(follower, (1..=3).filter(|id| *id != follower));
-        // It asks both others, again and again, in vain.
+        // The isolated follower keeps sending pre-votes to both peers without success.
         let asked = group.net.calls(follower, Method::PreVote);
         let asks = || group.net.calls(follower, Method::PreVote) >= asked + 8;
         until("it wants to be elected", asks).await;
@@ -395,7 +396,7 @@ fn a_follower_that_comes_back_does_not_force_a_healthy_leader_out() {
 fn a_wiped_controller_is_refused_and_a_late_one_is_not() {
     run(async {
         let mut group = Group::new(3);
-        // The third only says that it knows of no group, and takes part long after the others.
+        // The third node only reports that it knows no group, and joins long after the others.
         let third = group.open(3).await;
         group.start(&[1, 2]).await;
         group.add(&[1, 2]).await;
@@ -410,7 +411,7 @@ fn a_wiped_controller_is_refused_and_a_late_one_is_not() {
             panic!("{refused}");
         };
         assert!(refused.to_string().contains("never used"), "{refused}");
-        // The others go on.
+        // The other nodes continue.
         assert_eq!(group.add(&[1, 2]).await, 2);
     });
 }
@@ -422,7 +423,7 @@ fn two_of_three_form_a_group_whoever_founds_it_first() {
         let _third = group.open(3).await;
         let first = group.open(1).await;
         let second = group.open(2).await;
-        // The second founds while the first has not even asked.
+        // The second node forms the group before the first has sent any request.
         group.nodes.insert(2, second.start().await.unwrap());
         until("it wants votes", || group.net.calls(2, Method::Vote) > 0).await;
         group.nodes.insert(1, first.start().await.unwrap());
@@ -460,7 +461,7 @@ fn a_lost_controller_is_replaced_under_a_new_id() {
         let voters = handle.metrics().voters.into_keys().collect::<Vec<_>>();
         assert_eq!(voters, [1, 2, 4]);
         group.all_have(1).await;
-        // It counts: without the old leader the other two go on.
+        // The new node counts for the quorum: the remaining two continue without the old leader.
         group.stop(leader).await;
         assert_eq!(group.add(&[other, 4]).await, 2);
         group.all_have(2).await;
@@ -475,12 +476,12 @@ fn an_empty_node_waits_where_it_cannot_know() {
         group.start(&[1, 2]).await;
         group.add(&[1, 2]).await;
         drop(third);
-        // Node 2 might be the only one that once counted a vote of node 3.
+        // Node 2 might be the only node that ever counted a vote of node 3.
         group.stop(2).await;
         let starting = group.open(3).await;
         let started = Rt::spawn(starting.start());
         assert!(Rt::timeout(SHORT, started).await.is_err(), "it must wait for node 2");
-        // Alone, an empty node founds nothing either, nor do two: the third may know of a group.
+        // Neither one nor two empty nodes form a group, because the third may know an existing one.
         let alone = Group::new(3);
         let starting = alone.open(1).await;
         assert!(Rt::timeout(SHORT, starting.start()).await.is_err());
@@ -518,7 +519,7 @@ fn a_follower_far_behind_gets_a_snapshot() {
     run(async {
         let mut group = Group::new(3);
         group.options = |o| Options { snapshot_entries: 50, keep_entries: 10, ..o };
-        // Large enough for a snapshot of several messages.
+        // Large enough that a snapshot needs several messages.
         group.command = || {
             let mut command = add();
             if let Change::CreateCluster { spec } = &mut command.change {
@@ -542,7 +543,7 @@ fn a_follower_far_behind_gets_a_snapshot() {
         group.start(&[3]).await;
         group.all_have(300).await;
         assert!(sent() >= before + 3);
-        // And from its own snapshot after a restart.
+        // After a restart, each node recovers from its own snapshot.
         for id in 1..=3 {
             group.stop(id).await;
         }
@@ -552,7 +553,7 @@ fn a_follower_far_behind_gets_a_snapshot() {
     });
 }
 
-/// A store that does writes at once, until it is stalled.
+/// Returns a store that completes writes immediately, and a flag that stalls it.
 fn stallable() -> (KvMem, Arc<AtomicBool>) {
     let stalled = Arc::new(AtomicBool::new(false));
     let own: Arc<OnceLock<KvMem>> = Arc::default();
@@ -564,7 +565,7 @@ fn stallable() -> (KvMem, Arc<AtomicBool>) {
     (store, stalled)
 }
 
-/// A group of three with such stores, and what stalls each.
+/// Returns a group of three with stallable stores, and the stall flag of each.
 fn group_that_stalls() -> (Group, BTreeMap<u64, Arc<AtomicBool>>) {
     let mut group = Group::new(3);
     let switches = (1..=3).map(|id| {
@@ -585,7 +586,7 @@ fn a_leader_with_a_stuck_disk_gives_up() {
         let old = group.leader(&[1, 2, 3]).await;
         let rest: Vec<u64> = (1..=3).filter(|id| *id != old).collect();
         switches[&old].store(true, Ordering::SeqCst);
-        // Its followers commit this without its disk.
+        // The followers commit this entry without the leader's disk.
         let _ = group.nodes[&old].propose(add(), SHORT).await;
         until("it is seen", || group.nodes[&old].metrics().disk_stalled).await;
         let refused = group.nodes[&old].read_barrier(SHORT).await.unwrap_err();
@@ -600,7 +601,7 @@ fn a_leader_with_a_stuck_disk_gives_up() {
     });
 }
 
-/// What can wait is not written to a disk that does not answer, so no append shows that it is dead.
+/// Writes that can wait are not sent to an unresponsive disk, so no append reveals the failure.
 #[test]
 fn a_leader_whose_disk_takes_nothing_gives_up_where_others_can_write() {
     run(async {
@@ -612,7 +613,8 @@ fn a_leader_whose_disk_takes_nothing_gives_up_where_others_can_write() {
         let rest: Vec<u64> = (1..=3).filter(|id| *id != old).collect();
         let node = group.nodes[&old].clone();
 
-        // The disks of all stand still: leases are renewed without one, and nobody could be elected.
+        // All disks stall. The leader stays, because lease renewals need no disk and no other node
+        // could be elected.
         switches.values().for_each(|stalled| stalled.store(true, Ordering::SeqCst));
         assert!(!node.disk_answers(Duration::from_millis(20)).await);
         let asked = || group.net.calls(old, Method::Hello);
@@ -632,7 +634,8 @@ fn a_leader_whose_disk_takes_nothing_gives_up_where_others_can_write() {
     });
 }
 
-/// The vote for a new leader waits for the disk on the task of the core, which hears nobody meanwhile.
+/// Saving the vote for a new leader blocks the Raft core task on the disk, so it processes no
+/// messages meanwhile.
 #[test]
 fn a_disk_that_stands_still_for_long_ends_in_a_store_that_is_opened_anew() {
     run(async {
@@ -649,7 +652,7 @@ fn a_disk_that_stands_still_for_long_ends_in_a_store_that_is_opened_anew() {
         let leader = group.leader(&[1, 2]).await;
         group.nodes[&leader].transfer_leadership(3 - leader, SHORT).await.unwrap();
         group.add(&[1, 2]).await;
-        // It says so itself, so that whoever runs it can help it.
+        // The node reports the failure itself, so that its supervisor can reopen the store.
         let reason = Rt::timeout(WAIT_MAX, group.nodes[&3].fatal()).await.expect("an end");
         assert!(matches!(&reason, FatalReason::Store(e) if e.contains("vote")), "{reason}");
         stalled.store(false, Ordering::SeqCst);
@@ -662,7 +665,7 @@ fn a_disk_that_stands_still_for_long_ends_in_a_store_that_is_opened_anew() {
     });
 }
 
-/// A transfer cannot be taken back: whoever begins one is heard by nobody any more.
+/// A transfer cannot be canceled: once it starts, the followers ignore the old leader.
 #[test]
 fn leadership_is_not_handed_to_a_controller_that_does_not_answer() {
     run(async {
@@ -677,7 +680,7 @@ fn leadership_is_not_handed_to_a_controller_that_does_not_answer() {
         else {
             panic!("two others")
         };
-        // Both hear the third all the time, which goes on to follow.
+        // Both stay connected to the third node, which remains a follower.
         group.net.isolate(cut, [leader]);
         let silent = Duration::from_secs(1);
         until("it is silent", || node.metrics().contacts.get(&cut) > Some(&silent)).await;
@@ -691,7 +694,7 @@ fn leadership_is_not_handed_to_a_controller_that_does_not_answer() {
     });
 }
 
-/// Whoever is sent to a leader that is gone loses the time of an election.
+/// A client that is redirected to a dead leader would lose as much time as an election takes.
 #[test]
 fn a_leader_that_is_gone_is_not_named() {
     run(async {
@@ -705,7 +708,7 @@ fn a_leader_that_is_gone_is_not_named() {
         };
         let node = group.nodes[&last].clone();
         until("it is named", || node.known_leader().is_some_and(|l| l.id == leader)).await;
-        // Nobody can be elected any more.
+        // No quorum is left for an election.
         group.stop(other).await;
         group.stop(leader).await;
         until("it is not named any more", || node.known_leader().is_none()).await;

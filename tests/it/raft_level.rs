@@ -1,4 +1,5 @@
-//! Controllers of two versions in one group: what the older ones do not know is not used.
+//! Tests a Raft group with controllers of two versions: a feature is not used until all of them
+//! support it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,14 +16,14 @@ use quorate_types::{NodeName, WallMillis};
 
 use crate::raft_group::{Group, Rt, SHORT, members, run, until};
 
-/// The last node of a group knows the levels up to this one, the others know level 1.
+/// Sets the supported feature level to `known` for the last node and to 1 for the others.
 fn last_knows(options: Options, known: &AtomicU32) -> Options {
     let last = options.node_id == options.members.len() as u64;
     let level = if last { known.load(Ordering::SeqCst) } else { 1 };
     Options { level: Level(level), ..options }
 }
 
-/// What every controller runs beside its core.
+/// Spawns the membership task that every controller runs next to its Raft core.
 fn change_nodes(node: &Handle<Rt>) {
     let memory = Arc::new(Memory::default());
     let changing = quorate_controller::change_nodes(node.clone(), memory, Arc::new(BootClock));
@@ -47,7 +48,7 @@ fn new_features_wait_for_the_last_node_and_are_never_given_up() {
         start(&mut group, &[1, 2, 3]).await;
         group.add(&[1, 2, 3]).await;
         let hellos = || (1..=2).map(|id| group.net.calls(id, Method::Hello)).sum::<u64>();
-        // The oldest of them does not raise anything; the others ask before they do.
+        // Only a newer node can raise the level, and it queries its peers first.
         while group.leader(&[1, 2, 3]).await == 3 {
             let _ = group.nodes[&3].transfer_leadership(1, SHORT).await;
         }
@@ -62,7 +63,7 @@ fn new_features_wait_for_the_last_node_and_are_never_given_up() {
             until(&format!("node {id} is of level 1"), || level(node) == Level(1)).await;
         }
 
-        // Whoever knows less refuses the store by name.
+        // A version with a lower level refuses the store and names both levels.
         LAST_KNOWS.store(0, Ordering::SeqCst);
         group.stop(3).await;
         let refused = group.try_open(3, members(3)).await.err().expect("a refusal");
@@ -70,7 +71,7 @@ fn new_features_wait_for_the_last_node_and_are_never_given_up() {
             panic!("{refused}");
         };
         assert_eq!((got, known), (Level(1), Level::FIRST));
-        // Versions from before there were levels look at the format, which is theirs no more.
+        // Versions that predate feature levels check the format number, so that changes too.
         let raw = group.stores[&3].get(Space::Meta, b"identity").unwrap().unwrap();
         let text = String::from_utf8_lossy(&raw[4..]).into_owned();
         assert!(text.contains("\"format\":2"), "{text}");

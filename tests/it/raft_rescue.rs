@@ -1,4 +1,5 @@
-//! A Raft group whose majority is lost: recovery of one store, and what becomes of the others.
+//! Tests recovery of a Raft group from one store after its majority is lost, and the effect on the
+//! other stores.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,7 +31,7 @@ fn receipt(group: &Group, id: u64, beneficiary: u64) -> Receipt {
     Receipt::of(&contents, beneficiary, AT)
 }
 
-/// Recovers from the store of `id`, which does not run.
+/// Recovers from the store of the stopped node `id`.
 fn recover(group: &Group, id: u64, receipts: Vec<Receipt>, lost: &[u64]) -> Plan {
     let engine = engine(group, id);
     let contents = offline::read(&engine).unwrap();
@@ -53,7 +54,7 @@ async fn refused(group: &Group, id: u64) -> StartError {
     }
 }
 
-/// The operator's statement is wrong: the two others live on, on the other side of a partition.
+/// The operator's statement is wrong: the two other nodes are still running behind a partition.
 #[test]
 fn an_old_majority_ends_as_soon_as_it_hears_of_the_new_generation() {
     run(async {
@@ -72,7 +73,7 @@ fn an_old_majority_ends_as_soon_as_it_hears_of_the_new_generation() {
         assert_eq!(group.leader(&[1]).await, 1);
         assert_eq!(group.nodes[&1].generation(), generation);
         assert_eq!(group.add(&[1]).await, 6, "nothing of before is lost");
-        // They cannot know, and go on. What they decide is of the old generation.
+        // The old nodes are unaware and continue. Their decisions belong to the old generation.
         assert_eq!(group.add(&[2, 3]).await, 6);
         assert_eq!(group.nodes[&2].generation(), Generation::FIRST);
 
@@ -98,7 +99,7 @@ fn an_old_majority_ends_as_soon_as_it_hears_of_the_new_generation() {
     });
 }
 
-/// With receipts of a majority it does not matter whether the statement is right.
+/// With receipts from a majority, recovery is safe even if the operator's statement is wrong.
 #[test]
 fn receipts_of_a_majority_bind_whoever_is_alive() {
     run(async {
@@ -113,7 +114,8 @@ fn receipts_of_a_majority_bind_whoever_is_alive() {
         assert!(plan.recovery.proven);
         let error = refused(&group, 2).await;
         assert!(matches!(error, StartError::Identity(IdentityError::Retired)), "{error}");
-        // The third was never off. Alone it decides nothing, and it ends once it asks the first.
+        // The third node never stopped. Alone it has no quorum, and it shuts down once it contacts
+        // the first.
         assert!(group.nodes[&3].read_barrier(SHORT).await.is_err());
         group.start(&[1]).await;
         assert!(matches!(ended(&group.nodes[&3]).await, FatalReason::Superseded { .. }));
@@ -125,7 +127,7 @@ fn receipts_of_a_majority_bind_whoever_is_alive() {
 fn a_recovered_group_survives_restarts_and_grows_again() {
     run(async {
         let mut group = Group::new(3);
-        // The log is cut off behind a snapshot before it is recovered.
+        // The Raft log is purged behind a snapshot before the recovery.
         group.options = |o| quorate_raft::Options { snapshot_entries: 10, keep_entries: 2, ..o };
         group.start(&[1, 2, 3]).await;
         for n in 1..=40 {
@@ -141,7 +143,7 @@ fn a_recovered_group_survives_restarts_and_grows_again() {
             assert_eq!(group.add(&[2]).await, n);
             group.stop(2).await;
         }
-        // A wiped controller comes in under a new number.
+        // A wiped controller joins under a new ID.
         group.stores.insert(4, KvMem::new());
         group.start(&[2]).await;
         let both: BTreeMap<_, _> =
@@ -159,7 +161,7 @@ fn a_recovered_group_survives_restarts_and_grows_again() {
     });
 }
 
-/// The group was founded by a version that knew no generations, or wrote none down.
+/// The group was formed by a version that had no generations or did not store one.
 #[test]
 fn a_group_without_a_generation_becomes_the_first() {
     run(async {
@@ -188,7 +190,7 @@ fn a_group_without_a_generation_becomes_the_first() {
     });
 }
 
-/// Rewrites the identity of a store as an older version had it.
+/// Rewrites the identity record of a store in the form of an older version.
 fn write_generation(engine: &dyn KvEngine, generation: Option<u64>) {
     const IDENTITY: &[u8] = b"identity";
     let sealed = engine.get(Space::Meta, IDENTITY).unwrap().expect("an identity");

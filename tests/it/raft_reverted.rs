@@ -1,4 +1,4 @@
-//! Controllers whose store is reverted to a snapshot, and groups whose replies are slow.
+//! Tests of controllers whose store is reverted to a snapshot, and of groups with slow replies.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ fn a_reverted_follower_receives_the_log_again() {
         group.start(&[reverted]).await;
         group.all_have(entries).await;
 
-        // It is part of the majority again.
+        // The reverted node counts for the majority again.
         group.stop(other).await;
         assert_eq!(group.add(&[leader, reverted]).await, entries + 1);
     });
@@ -78,12 +78,12 @@ fn a_leader_commits_and_passes_barriers_with_slow_replies() {
             group.net.delay_replies(Duration::ZERO);
             let leader = &group.nodes[&group.leader(&[1, 2, 3]).await];
             group.net.delay_replies(Duration::from_millis(450));
-            // Longer than a leader stays active without acknowledgements.
+            // Longer than a leader stays active without acknowledgments.
             Rt::sleep(Duration::from_millis(2500)).await;
             let committed = leader.propose(add(), SHORT).await.is_ok();
             if committed && leader.read_barrier(SHORT).await.is_ok() {
                 assert!(leader.successors(10).is_empty(), "a slow peer cannot win an election");
-                // Replies that are still on their way must not confirm a later barrier.
+                // Replies that are still in flight must not satisfy a later barrier.
                 group.net.isolate(leader.node_id(), [1, 2, 3]);
                 assert!(leader.read_barrier(SHORT).await.is_err());
                 break;

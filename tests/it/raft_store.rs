@@ -1,4 +1,4 @@
-//! The Raft store: openraft's own suite, crashes, and damage.
+//! Tests the Raft store with openraft's test suite, crashes and corruption.
 
 use std::io::{BufRead, BufReader, Write as _};
 use std::path::{Path, PathBuf};
@@ -111,8 +111,8 @@ fn a_slow_disk_shows_and_nothing_is_reported_early() {
     });
 }
 
-/// Every crash point of a run with truncation and purge leaves a log that opens without a hole and
-/// has everything that was reported.
+/// At every crash point of a run with truncation and purge, the Raft log reopens without a gap and
+/// has every acknowledged entry.
 #[test]
 fn any_crash_point_leaves_a_whole_log() {
     for steps in 0..12 {
@@ -149,11 +149,11 @@ fn any_crash_point_leaves_a_whole_log() {
     }
 }
 
-// A process that is killed in the middle of writing.
+// A process that is killed while it writes.
 
 const CHILD_DIR: &str = "QUORATE_TEST_APPEND_DIR";
 
-/// Not a test of its own: what the killed child runs.
+/// Not a test: the body of the child process that gets killed.
 #[test]
 fn child_that_appends() {
     let Some(dir) = std::env::var_os(CHILD_DIR).map(PathBuf::from) else { return };
@@ -177,7 +177,7 @@ impl Drop for Killed {
     }
 }
 
-/// Ends with the name of the test above, wherever this file is a module.
+/// Returns the full name of the child's test function, including this file's module path.
 fn child_test_name() -> String {
     let module = module_path!().split_once("::").map_or("", |(_, rest)| rest);
     if module.is_empty() {
@@ -209,7 +209,7 @@ fn a_killed_process_loses_nothing_that_it_reported() {
             }
         }
         drop(child);
-        // What it still said before it died counts as well.
+        // Acknowledgments printed just before the kill count too.
         for line in lines.map_while(Result::ok) {
             acked = line.rsplit_once("acked ").and_then(|(_, i)| i.parse().ok()).or(acked);
         }
@@ -222,7 +222,7 @@ fn a_killed_process_loses_nothing_that_it_reported() {
     }
 }
 
-// Damage.
+// Corruption.
 
 fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
     let paths = std::fs::read_dir(dir).unwrap().map(|e| e.unwrap().path());
@@ -279,7 +279,7 @@ fn a_torn_tail_opens() {
     }
 }
 
-/// A power cut during a large write: some of its pages never came.
+/// A power failure during a large write leaves some of its pages unwritten.
 #[test]
 fn a_torn_write_is_dropped_and_the_rest_opens() {
     const PAGE: usize = 4096;
@@ -310,7 +310,8 @@ fn a_torn_write_is_dropped_and_the_rest_opens() {
     }
 }
 
-/// What needs no sync may be torn by the power cut that hits the next write, which was not acknowledged.
+/// A power failure during a synced, unacknowledged write may also tear the unsynced writes before
+/// it.
 #[test]
 fn a_power_cut_between_writes_without_a_sync_is_no_damage() {
     const PAGE: usize = 4096;
@@ -325,7 +326,7 @@ fn a_power_cut_between_writes_without_a_sync_is_no_damage() {
             let (mut batch, sync, done) = (Batch::new(), n == 39, done.clone());
             batch.put(Space::State, [n], vec![n; 1000]);
             engine.submit(batch, sync, Box::new(move |result| drop(done.send(result))));
-            // The writer has time to write each of them by itself.
+            // Give the writer a chance to write each batch separately.
             std::thread::yield_now();
         }
         (0..40).for_each(|_| ended.recv().unwrap().unwrap());

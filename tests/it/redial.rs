@@ -1,5 +1,5 @@
-//! A connection on which nobody answers is left, and dialled anew: TCP would wait for its next
-//! retransmission long after the network is well again.
+//! Tests that an unresponsive connection is dropped and reopened. TCP would wait for its next
+//! retransmission long after the network has recovered.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,13 +17,13 @@ use tonic::service::Routes;
 
 use crate::raft_group::{Rt, WAIT_MAX, run};
 
-/// Without what would end a silent connection after some seconds.
+/// Returns dial options whose keepalives are too slow to close an unresponsive connection.
 fn patient() -> DialOptions {
     let long = Duration::from_secs(3600);
     DialOptions { keepalive_interval: long, keepalive_timeout: long, ..DialOptions::default() }
 }
 
-/// Serves what a controller has that takes no part.
+/// Serves the RPCs of a controller that is in no Raft group.
 fn serve(listener: Listener, identity: &Identity) {
     let agents =
         Place::<quorate_controller::Service<quorate_raft::Handle<BootRuntime>, BootClock>>::default(
@@ -34,8 +34,8 @@ fn serve(listener: Listener, identity: &Identity) {
     drop(Rt::spawn(quorate_net::serve(listener, services, identity.clone(), pending())));
 }
 
-/// A server whose first `silent` connections are taken and never answered. Gives its address and how
-/// many were taken.
+/// Starts a server that accepts its first `hanging` connections and never responds on them. Returns
+/// its address and a counter of accepted connections.
 async fn server(identity: &Identity, silent: u64) -> (String, Arc<AtomicU64>) {
     let behind = quorate_net::bind("127.0.0.1:0").await.unwrap();
     let address = behind.address;
@@ -60,7 +60,7 @@ async fn server(identity: &Identity, silent: u64) -> (String, Arc<AtomicU64>) {
     (own, taken)
 }
 
-/// Calls until there is an answer; gives how many calls had none.
+/// Repeats `call` until it gets a response, and returns the number of unanswered calls.
 async fn until_answered<F: Future<Output = bool> + Send>(
     call: impl Fn() -> F + Send + Sync,
 ) -> u64 {
@@ -92,7 +92,8 @@ fn an_agent_dials_anew_after_one_call_without_an_answer() {
     });
 }
 
-/// Every greeting makes it busier, so that it would never answer hundreds of agents in time again.
+/// Every handshake adds load, so with hundreds of reconnecting agents a busy node would never
+/// recover.
 #[test]
 fn a_node_that_is_too_busy_to_answer_is_not_dialled_for_every_call() {
     run(async {
@@ -121,7 +122,7 @@ fn a_controller_dials_anew_after_several_heartbeats_without_an_answer() {
         let transport = &quorate_node::rpc::raft::GrpcTransport::new(identity, patient());
         let unanswered = until_answered(|| async move {
             let deadline = Duration::from_millis(75);
-            // Whoever calls has a timer of its own, which may come first.
+            // The caller has its own timeout, which may fire first.
             let call = transport.call(peer, Method::Append, Vec::new(), deadline);
             !matches!(Rt::timeout(deadline, call).await, Err(_) | Ok(Err(TransportError::Timeout)))
         })
@@ -143,7 +144,7 @@ fn what_was_given_up_while_a_node_stood_still_does_not_cost_the_connection() {
             let mut client = pb::raft_client::RaftClient::new(channel.clone());
             async move { client.hello(pb::Payload::default()).await }
         };
-        // Nobody reads these before they are over.
+        // These calls time out before the server reads them.
         let given_up = (0..60).map(|_| Rt::timeout(Duration::from_millis(300), hello()));
         assert!(join_all(given_up).await.iter().all(Result::is_err));
         let waits = Rt::spawn(hello());

@@ -1,5 +1,5 @@
-//! What the released version wrote is read here, and it can read what is written here: see
-//! `tests/released/README.md`.
+//! Compatibility tests: this version reads what the released versions wrote, and they can read what
+//! it writes. See `tests/released/README.md`.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -37,7 +37,7 @@ fn dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released")
 }
 
-/// Whether a directory has the programs of release 28092b2, the only one without a proxy.
+/// Checks whether a directory has the binaries of release 28092b2, the only one without a proxy.
 pub fn is_first_release(programs: &Path) -> bool {
     let mut hanode = std::process::Command::new(programs.join("hanode"));
     !hanode.args(["help", "proxy"]).output().expect("the released hanode").status.success()
@@ -52,14 +52,15 @@ fn json(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|e| panic!("{e}: {text}"))
 }
 
-/// Reads a text as `T`, and gives it with what is written of it now.
+/// Parses `text` as `T` and returns the value with its current serialization.
 fn again<T: Serialize + DeserializeOwned>(text: &str) -> (T, Value) {
     let value: T = serde_json::from_str(text).unwrap_or_else(|e| panic!("{e}: {text}"));
     let written = serde_json::to_value(&value).unwrap();
     (value, written)
 }
 
-/// Where `new` lacks something that `old` has, or has it otherwise. What is new may be there beside.
+/// Returns the first path at which `new` lacks or changes a value of `old`. Additional fields are
+/// allowed.
 fn missing(old: &Value, new: &Value, at: &str) -> Option<String> {
     match (old, new) {
         (Value::Object(old), Value::Object(new)) => old.iter().find_map(|(key, old)| {
@@ -74,8 +75,8 @@ fn missing(old: &Value, new: &Value, at: &str) -> Option<String> {
     }
 }
 
-/// The log and the state: every entry is read, gives the state that it gave, and is written as it was.
-/// Controllers of both versions apply the same log while a cluster is upgraded.
+/// Every released Raft log entry parses, produces the same state and serializes unchanged. During
+/// an upgrade, controllers of both versions apply the same log.
 #[test]
 fn the_same_log_gives_the_same_state() {
     let mut commands = 0;
@@ -151,8 +152,8 @@ fn messages_are_understood_both_ways() {
     assert_eq!(kinds.len(), 20, "{kinds:?}");
 }
 
-/// What lies beside a member's data, and the file that a new node is given. Older versions refuse a
-/// join file with a key that they do not know.
+/// Covers the member's state files and the join file. Older versions refuse a join file with an
+/// unknown key.
 #[test]
 fn files_are_read_as_they_were() {
     let differs = |old: &str, new: Value| missing(&json(old), &new, "");
@@ -174,7 +175,7 @@ fn every_key_of_the_configuration_is_taken() {
     assert_eq!((config.clusters.len(), config.members.len()), (3, 1));
 }
 
-/// Fields, numbers and calls are only added.
+/// Protobuf fields, numbers and methods are only ever added.
 #[test]
 fn clients_of_before_are_served() {
     let set = FileDescriptorSet::decode(quorate_pb::DESCRIPTORS).unwrap();

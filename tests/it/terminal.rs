@@ -1,4 +1,4 @@
-//! `hactl` in a terminal: a pseudo-terminal of a given width, with what a person would see.
+//! Runs `hactl` in a pseudo-terminal of a given width and checks what a user would see.
 
 #![allow(clippy::disallowed_methods)] // tests run on tokio, over real sockets
 
@@ -24,7 +24,7 @@ fn hactl(endpoint: &str, args: &str) -> Command {
     command
 }
 
-/// A program whose input, output and errors are one terminal.
+/// A child process whose stdin, stdout and stderr are one pseudo-terminal.
 struct Terminal {
     child: Child,
     keyboard: File,
@@ -51,8 +51,8 @@ impl Terminal {
         };
         let copy = || Stdio::from(theirs.try_clone().expect("a descriptor"));
         command.stdin(copy()).stdout(copy()).stderr(copy());
-        // SAFETY: async-signal-safe calls. The terminal becomes that of a session of its own, so
-        // that Ctrl-C is a signal.
+        // SAFETY: both calls are async-signal-safe. They make this the controlling terminal of a
+        // new session, so that Ctrl-C raises a signal.
         unsafe {
             command.pre_exec(|| {
                 libc::setsid();
@@ -68,7 +68,7 @@ impl Terminal {
         let all = seen.clone();
         let reader = std::thread::spawn(move || {
             let mut buffer = [0; 4096];
-            // The end of the program is an error here.
+            // The read fails when the program exits.
             while let Ok(n @ 1..) = screen.read(&mut buffer) {
                 all.lock().unwrap().extend_from_slice(&buffer[..n]);
             }
@@ -80,7 +80,7 @@ impl Terminal {
         String::from_utf8_lossy(&self.seen.lock().unwrap()).replace("\r\n", "\n")
     }
 
-    /// Waits until this is on the screen.
+    /// Waits until `part` appears on the screen.
     async fn shows(&self, part: &str) {
         let mut last = String::new();
         let what = format!("{part:?} on the screen");
@@ -95,7 +95,7 @@ impl Terminal {
         self.keyboard.write_all(text.as_bytes()).expect("typed");
     }
 
-    /// How it ended, and everything that was on the screen.
+    /// Waits for the exit and returns its status with all output.
     async fn end(mut self) -> (ExitStatus, String) {
         let ended = || self.child.try_wait().expect("a child");
         let mut ended = ended;
@@ -115,7 +115,7 @@ impl Drop for KillOnDrop {
 
 struct KillOnDrop(Child);
 
-/// Without the sequences that colour text.
+/// Strips ANSI escape sequences.
 fn plain(text: &str) -> String {
     let mut out = String::new();
     let mut chars = text.chars();
@@ -137,7 +137,7 @@ async fn shown(endpoint: &str, args: &str, columns: u16, env: Option<(&str, &str
     text
 }
 
-/// Output in a pipe, as bytes.
+/// Runs `hactl` with piped output and returns its exit code, stdout and stderr.
 async fn piped(endpoint: &str, args: &str) -> (Option<i32>, String, String) {
     let mut command = hactl(endpoint, args);
     command.stdin(Stdio::null());
@@ -202,7 +202,7 @@ async fn a_reader_that_has_enough_ends_it_quietly() {
         let mut command = hactl(&endpoint, args);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = KillOnDrop(command.spawn().expect("hactl"));
-        // Nobody reads: the first line is one too many.
+        // Close the pipe, so that the first write fails.
         drop(child.0.stdout.take());
         let fake = leader.fake.clone();
         let mut n = 0;
@@ -238,7 +238,7 @@ async fn what_is_dangerous_is_asked() {
     assert!(!status.success(), "Ctrl-C at a question is a no");
     assert!(leader.fake.cluster().operation.is_none(), "nothing was begun");
 
-    // Nobody there to be asked: refused at once, with what to do.
+    // Without a terminal the command is refused at once, with a hint.
     let (code, out, err) = piped(&endpoint, "switchover --to b").await;
     assert_eq!((code, out.as_str()), (Some(2), ""), "{err}");
     assert!(err.contains("nobody can be asked") && err.contains("hint: give --yes"), "{err}");
@@ -256,7 +256,7 @@ async fn ctrl_c_ends_the_wait_and_not_the_operation() {
     let leader = Served::new(Fake::leader()).await;
     let mut terminal = Terminal::run(hactl(&leader.address.to_string(), "switchover --yes"), 60);
     terminal.shows("operation 1: switchover to b of cluster main").await;
-    // The line is rewritten, with a clock.
+    // The progress line is redrawn with the elapsed time.
     terminal.shows("\r\x1b[K").await;
     terminal.shows("0.5 s").await;
     terminal.types("\x03");
@@ -277,7 +277,7 @@ async fn progress_in_a_pipe_is_a_line_for_each_change() {
     let ending = tokio::spawn(async move {
         let begun = view.wait_for(|v| v.state.clusters.values().any(|c| c.operation.is_some()));
         drop(begun.await.unwrap());
-        // Long enough for several looks, which all see the same.
+        // Long enough for several polls that all see the same state.
         tokio::time::sleep(Duration::from_millis(700)).await;
         fake.change(|cluster| {
             let operation = cluster.operation.take().unwrap();
@@ -294,7 +294,7 @@ async fn progress_in_a_pipe_is_a_line_for_each_change() {
     assert!(lines.windows(2).all(|w| w[0] != w[1]) && !err.contains('\x1b'), "{err}");
 }
 
-/// The last picture of a program that draws: what is written before it is another one.
+/// Escape sequences that enter and leave the terminal's alternate screen.
 const OTHER_PICTURE: &str = "\x1b[?1049h";
 const PICTURE_BEFORE: &str = "\x1b[?1049l";
 
@@ -306,16 +306,16 @@ async fn top_shows_the_clusters_runs_commands_and_leaves_the_terminal_as_it_was(
     for part in [OTHER_PICTURE, "leader n1", "MEMBER", "c: the disk is almost full", "q quit"] {
         terminal.shows(part).await;
     }
-    // What happens is seen.
+    // Changes appear on the screen.
     leader.fake.change(|cluster| cluster.epoch.0 = 77);
     terminal.shows("epoch 77").await;
-    // A key shows its command, and the terminal is an ordinary one meanwhile.
+    // A key press shows and runs its command, with the terminal in normal mode.
     terminal.types("e");
     terminal.shows("$ hactl explain --cluster main").await;
     terminal.shows("Enter goes back").await;
     assert!(terminal.text().contains(PICTURE_BEFORE));
     terminal.types("\n");
-    // A change is checked first, and asks.
+    // A change does a dry run first and asks for confirmation.
     let pictures = |terminal: &Terminal| terminal.text().matches(OTHER_PICTURE).count();
     until_seen("the picture again", SOON, || (pictures(&terminal) == 2).then_some(())).await;
     terminal.types("s");
@@ -332,19 +332,19 @@ async fn top_shows_the_clusters_runs_commands_and_leaves_the_terminal_as_it_was(
     assert!(status.success() && text.trim_end().ends_with(PICTURE_BEFORE), "{text}");
     assert!(leader.fake.cluster().operation.is_none(), "nothing was begun");
 
-    // Whoever ends it is heard, also while it runs a command.
+    // SIGTERM is handled even while a command runs.
     for in_command in [false, true] {
         let mut terminal =
             Terminal::run(hactl(&endpoint, "top"), if in_command { 100 } else { 40 });
         terminal.shows("q quit").await;
         if in_command {
-            // The first picture knows no cluster yet, which the command is about.
+            // The first frame has no cluster yet, and the command needs one.
             terminal.shows("MEMBER").await;
             terminal.types("e");
             terminal.shows("Enter goes back").await;
         }
         let pid = i32::try_from(terminal.child.id()).expect("a process");
-        // SAFETY: a signal to our child.
+        // SAFETY: `kill` takes only integers, and the PID is our child's.
         assert_eq!(unsafe { libc::kill(pid, libc::SIGTERM) }, 0);
         if in_command {
             terminal.types("\n");

@@ -1,4 +1,4 @@
-//! PostgreSQL as it is, with its log archived into a directory.
+//! A real PostgreSQL server for tests, which archives its WAL to a directory.
 
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt as _;
@@ -8,17 +8,16 @@ use std::sync::Arc;
 
 use quorate_testkit::port::free_port;
 
-/// One PostgreSQL. It ends with this value.
+/// A PostgreSQL server that is stopped when dropped.
 pub struct Postgres {
-    /// Where it listens.
     pub port: u16,
-    /// Its data directory.
+    /// Data directory.
     pub data: PathBuf,
-    /// Everything that belongs to it and to what is made of it.
+    /// Temporary directory shared by this server, its standbys and its restores.
     pub root: Arc<tempfile::TempDir>,
 }
 
-/// A program of PostgreSQL.
+/// Returns the path of a PostgreSQL program: in `PGBIN`, or else of the newest installed version.
 pub fn program(name: &str) -> PathBuf {
     let newest = || {
         let versions = std::fs::read_dir("/usr/lib/postgresql").expect("PostgreSQL, or PGBIN set");
@@ -29,7 +28,8 @@ pub fn program(name: &str) -> PathBuf {
     std::env::var_os("PGBIN").map_or_else(newest, PathBuf::from).join(name)
 }
 
-/// User and group that run servers: postgres under root, which no server runs as.
+/// Returns the UID and GID of `postgres` if the test runs as root, because PostgreSQL refuses to
+/// run as root.
 pub fn user() -> Option<(u32, u32)> {
     let id = |arguments: &[&str]| -> u32 {
         let output = Command::new("id").args(arguments).output().expect("id");
@@ -38,14 +38,14 @@ pub fn user() -> Option<(u32, u32)> {
     (id(&["-u"]) == 0).then(|| (id(&["-u", "postgres"]), id(&["-g", "postgres"])))
 }
 
-/// Runs a program of PostgreSQL as its user; what it prints.
+/// Runs a PostgreSQL program as the server's user and returns its output.
 pub fn run(name: &str, arguments: &[&str]) -> String {
     let mut command = Command::new(program(name));
     command.args(arguments).current_dir("/").stdin(Stdio::null());
     if let Some((user, group)) = user() {
         command.uid(user).gid(group);
     }
-    // The server that pg_ctl leaves behind must not hold an end of a pipe.
+    // Use a file, not a pipe: the server that pg_ctl starts would keep a pipe open.
     let log = tempfile::tempfile().expect("a file");
     command.stdout(log.try_clone().expect("a file")).stderr(log.try_clone().expect("a file"));
     let status = command.status().unwrap_or_else(|e| panic!("{name}: {e}"));
@@ -56,12 +56,12 @@ pub fn run(name: &str, arguments: &[&str]) -> String {
     text
 }
 
-/// A path as an argument.
+/// Converts a path to a command-line argument.
 pub fn text(path: &Path) -> &str {
     path.to_str().expect("UTF-8")
 }
 
-/// A new directory that belongs to whoever runs servers.
+/// Creates a directory owned by the server's user.
 pub fn directory(path: PathBuf) -> PathBuf {
     std::fs::create_dir_all(&path).expect("a directory");
     std::fs::set_permissions(&path, PermissionsExt::from_mode(0o700)).expect("chmod");
@@ -72,7 +72,7 @@ pub fn directory(path: PathBuf) -> PathBuf {
 }
 
 impl Postgres {
-    /// A new primary whose pages have checksums.
+    /// Initializes and starts a primary with data checksums.
     pub fn primary() -> Postgres {
         let root = tempfile::Builder::new().prefix("quo-").tempdir_in("/tmp").expect("a directory");
         std::fs::set_permissions(root.path(), PermissionsExt::from_mode(0o755)).expect("chmod");
@@ -103,7 +103,7 @@ impl Postgres {
         server
     }
 
-    /// A standby of this one.
+    /// Clones and starts a standby of this server.
     pub fn standby(&self) -> Postgres {
         let data = directory(self.root.path().join("standby"));
         let from = self.port.to_string();
@@ -112,7 +112,7 @@ impl Postgres {
         Postgres::start(data, Arc::clone(&self.root))
     }
 
-    /// A session of the superuser.
+    /// Connects as the superuser.
     pub async fn client(&self) -> tokio_postgres::Client {
         let mut config = tokio_postgres::Config::new();
         config.host("127.0.0.1").port(self.port).user("postgres").dbname("postgres");
@@ -121,7 +121,7 @@ impl Postgres {
         client
     }
 
-    /// What psql prints for some statements.
+    /// Runs SQL with psql and returns its output.
     pub fn ask(&self, sql: &str) -> String {
         let port = self.port.to_string();
         let to = ["-h", "127.0.0.1", "-p", &port, "-U", "postgres", "-d", "postgres"];
@@ -129,7 +129,7 @@ impl Postgres {
         run("psql", &[&to[..], &how].concat()).trim().to_owned()
     }
 
-    /// Ends it in order.
+    /// Stops the server with a fast shutdown.
     pub fn stop(&self) {
         run("pg_ctl", &["-D", text(&self.data), "-m", "fast", "-w", "stop"]);
     }

@@ -19,7 +19,7 @@ pub struct Minio {
     dir: tempfile::TempDir,
 }
 
-/// A MinIO program that inherits no settings and does not look for updates.
+/// Returns a command for a MinIO program that inherits no settings and does not check for updates.
 fn program(name: &str, dir: &tempfile::TempDir) -> Command {
     let bin = std::env::var_os("MINIO_BIN").expect("MINIO_BIN is set: run `make test-s3`");
     let mut command = Command::new(PathBuf::from(bin).join(name));

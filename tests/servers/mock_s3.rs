@@ -1,6 +1,7 @@
-//! A small store that speaks as S3 and as Google Cloud Storage do, as far as the product asks, with faults on order.
+//! An in-memory mock of S3 and Google Cloud Storage with fault injection. It implements only the
+//! requests that the product makes.
 //!
-//! It checks signatures and dates as the real ones do. All it has is in memory.
+//! It checks signatures and dates like the real services.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead as _, BufReader, Read, Write};
@@ -11,49 +12,51 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use quorate_types::calendar;
 use ring::{digest, hmac};
 
-/// What happens to a request.
+/// A fault injected into a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// It is carried out, and the connection ends without an answer.
+    /// Executes the request, then closes the connection without a response.
     AnswerLost,
-    /// This status, and nothing is done.
+    /// Responds with this status and error code without executing the request.
     Status(u16, &'static str),
-    /// The connection ends, and nothing is done.
+    /// Closes the connection without executing the request.
     Down,
-    /// It is carried out, and answered after this time.
+    /// Executes the request and responds after this delay.
     Slow(Duration),
 }
 
-/// What the store has, and how it behaves.
+/// Contents and behavior of the mock store.
 #[derive(Default)]
 pub struct State {
-    /// By `/BUCKET/NAME`.
+    /// Objects keyed by `/BUCKET/NAME`.
     pub objects: BTreeMap<String, Vec<u8>>,
-    /// What happens to the next requests, so often.
+    /// Fault for the next requests, and how many requests it affects.
     pub next: Option<(Fault, usize)>,
-    /// What happens to all requests after these.
+    /// Fault for all requests after those.
     pub always: Option<Fault>,
-    /// The answer to writes on a condition: they are carried out all the same, or the store knows none.
+    /// Whether the conditions of conditional writes are ignored. The next field rejects such writes
+    /// instead.
     pub conditions_ignored: bool,
     pub conditions_unknown: bool,
-    /// How far its clock is from this machine's, in seconds.
+    /// Offset of the store's clock from this machine's, in seconds.
     pub clock_off_s: i64,
-    /// What its clients sign with; empty for a store of Google, where nobody signs here.
+    /// Secret key that clients sign with. Empty for Google Cloud Storage, whose requests are
+    /// unsigned here.
     pub secret: String,
-    /// How many names a list has at most.
+    /// Maximum number of names in one page of a listing.
     pub page: usize,
     /// Method and path of each request.
     pub asked: Vec<String>,
-    /// Answers a request in place of the store, before its signature is checked.
+    /// Hook that can respond instead of the store, before the signature is checked.
     pub intercept: Option<Intercept>,
-    /// Changes the store's answers.
+    /// Hook that modifies the store's responses.
     pub rewrite: Option<Rewrite>,
 }
 
 type Intercept = Box<dyn FnMut(&Request) -> Option<Answer> + Send>;
 type Rewrite = Box<dyn FnMut(&Request, &mut Answer) + Send>;
 
-/// A store on a port of this machine. It ends with the process.
+/// A mock object store on a loopback port. It runs until the process exits.
 #[derive(Clone)]
 pub struct Server {
     pub address: SocketAddr,
@@ -62,9 +65,9 @@ pub struct Server {
 
 pub struct Request {
     pub method: String,
-    /// As it was sent, for the signature.
+    /// Path as sent, for checking the signature.
     pub target: String,
-    /// Decoded, and with the bucket also in virtual-hosted style.
+    /// Decoded path. It includes the bucket even in virtual-hosted style.
     pub path: String,
     pub query: Vec<(String, String)>,
     pub headers: BTreeMap<String, String>,
@@ -96,7 +99,7 @@ impl Server {
         self.state().asked.iter().filter(|request| request.starts_with(start)).count()
     }
 
-    /// Begins to answer. Clients sign with `secret`, as account `tester`.
+    /// Starts the server. Clients sign with `secret`, as account `tester`.
     pub fn start(secret: &str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
@@ -116,7 +119,7 @@ impl Server {
         self.state.lock().unwrap()
     }
 
-    /// Answers the requests of one connection.
+    /// Serves the requests of one connection.
     pub fn serve(&self, connection: impl Read + Write) {
         let mut reader = BufReader::new(connection);
         while let Some(request) = read(&mut reader) {
@@ -166,7 +169,7 @@ fn read(reader: &mut BufReader<impl Read + Write>) -> Option<Request> {
     let first = line()?;
     let mut parts = first.split(' ');
     let (method, target) = (parts.next()?.to_owned(), parts.next()?);
-    // A proxy passes on the absolute form.
+    // A proxy forwards the URL in absolute form.
     let target =
         target.strip_prefix("http://").map_or(Some(target), |url| url.get(url.find('/')?..))?;
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
@@ -196,7 +199,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Signature version 4 of Amazon, as its manual describes it.
+/// Computes AWS Signature Version 4.
 fn signature(request: &Request, secret: &str, signed: &str, scope: &str) -> String {
     let mut query: Vec<_> = request.query.iter().map(|(k, v)| format!("{k}={v}")).collect();
     query.sort();
@@ -220,7 +223,7 @@ fn signature(request: &Request, secret: &str, signed: &str, scope: &str) -> Stri
     hex(&sign(&key, &text))
 }
 
-/// `20261224T041500Z` as seconds since 1970.
+/// Converts a date such as `20261224T041500Z` to Unix seconds.
 fn seconds(date: &str) -> i64 {
     let part = |from: usize, to: usize| date[from..to].parse::<i64>().unwrap();
     let days = calendar::days_since_1970(part(0, 4), part(4, 6), part(6, 8));
@@ -228,7 +231,8 @@ fn seconds(date: &str) -> i64 {
 }
 
 impl State {
-    /// Why a request is not accepted.
+    /// Checks the account, date and signature of a request. Returns the error response if one is
+    /// wrong.
     fn refuses(&self, request: &Request) -> Option<Answer> {
         if self.secret.is_empty() {
             return None;
@@ -268,7 +272,8 @@ impl State {
         }
         let done = |body: Vec<u8>| Answer { status: 200, body, ..Answer::default() };
         match request.method.as_str() {
-            // What barman-cloud asks beyond that. Its parts are counted, and never read.
+            // Additional requests that barman-cloud makes. Its upload parts are counted but never
+            // read.
             "HEAD" if request.path.matches('/').count() == 1 => done(Vec::new()),
             "POST" if request.query.iter().any(|(name, _)| name.starts_with("upload")) => {
                 done(b"<Result><UploadId>1</UploadId></Result>".to_vec())
@@ -317,7 +322,7 @@ impl State {
         }
     }
 
-    /// Version 2 of lists.
+    /// Implements `ListObjectsV2`.
     fn list(&self, request: &Request) -> String {
         let asked = |key: &str| {
             let found = request.query.iter().find(|(name, _)| name == key);

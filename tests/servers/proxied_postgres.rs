@@ -1,4 +1,4 @@
-//! PostgreSQL as it is: a primary, and a standby of it, each in a directory of its own.
+//! Real PostgreSQL servers for tests: a primary and its standby, each in a temporary directory.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::os::unix::fs::PermissionsExt as _;
@@ -10,21 +10,19 @@ use quorate_proxy::{Server, Source};
 
 pub use quorate_testkit::port::free_port;
 
-/// The user that everybody in these tests is, but for the superuser.
+/// The ordinary user of these tests.
 pub const USER: &str = "app";
-/// Its password.
 pub const PASSWORD: &str = "an-application-of-tests";
 
-/// One PostgreSQL. It ends with this value.
+/// A PostgreSQL server, stopped on drop.
 pub struct Postgres {
-    /// Where it listens.
     pub port: u16,
     name: &'static str,
     dir: PathBuf,
     _root: tempfile::TempDir,
 }
 
-/// A program of PostgreSQL.
+/// Returns the path of a PostgreSQL program.
 pub fn program(name: &str) -> PathBuf {
     let newest = || {
         let versions = std::fs::read_dir("/usr/lib/postgresql").expect("PostgreSQL, or PGBIN set");
@@ -35,7 +33,8 @@ pub fn program(name: &str) -> PathBuf {
     std::env::var_os("PGBIN").map_or_else(newest, PathBuf::from).join(name)
 }
 
-/// The number of the user that runs servers: postgres under root, which no server runs as.
+/// Returns the UID of `postgres` if the tests run as root, because PostgreSQL refuses to run as
+/// root.
 pub fn user() -> Option<u32> {
     let id = |arguments: &[&str]| -> u32 {
         let output = Command::new("id").args(arguments).output().expect("id");
@@ -50,7 +49,7 @@ fn run(name: &str, arguments: &[&str]) {
     if let Some(user) = user() {
         command.uid(user).gid(user);
     }
-    // The server that pg_ctl leaves behind must not hold an end of a pipe.
+    // Not a pipe, which the server that pg_ctl starts would keep open.
     let log = tempfile::tempfile().expect("a file");
     command.stdout(log.try_clone().expect("a file")).stderr(log.try_clone().expect("a file"));
     let status = command.status().unwrap_or_else(|e| panic!("{name}: {e}"));
@@ -62,7 +61,7 @@ fn run(name: &str, arguments: &[&str]) {
     }
 }
 
-/// psql with a statement, as an ordinary user at this port.
+/// Builds a psql command that runs `sql` as the ordinary user.
 pub fn psql_command(port: u16, more: &str, sql: &str) -> Command {
     let to = format!("host=127.0.0.1 port={port} user={USER} dbname=postgres {more}");
     let mut command = Command::new(program("psql"));
@@ -71,7 +70,7 @@ pub fn psql_command(port: u16, more: &str, sql: &str) -> Command {
     command
 }
 
-/// What that prints; what it says where it fails.
+/// Runs psql and returns its stdout, or its stderr on failure.
 pub fn psql(port: u16, more: &str, sql: &str) -> Result<String, String> {
     let output = psql_command(port, more, sql).output().expect("psql");
     let text = |bytes| String::from_utf8_lossy(bytes).trim().to_owned();
@@ -124,7 +123,7 @@ fn template() -> PathBuf {
 }
 
 impl Postgres {
-    /// A new primary, with an ordinary user.
+    /// Starts a new primary with the ordinary user.
     pub fn primary() -> Postgres {
         let (root, dir, port) = place();
         copy(&template(), &dir);
@@ -145,7 +144,7 @@ impl Postgres {
         primary
     }
 
-    /// A standby of this one.
+    /// Starts a standby of this server.
     pub fn standby(&self) -> Postgres {
         let (root, dir, port) = place();
         let from = self.port.to_string();
@@ -167,7 +166,7 @@ impl Postgres {
         run("pg_ctl", &["-D", text(&self.dir), "-l", text(&log), "-o", &options, "-w", "start"]);
     }
 
-    /// Has it encrypt, and let ordinary users in only that way.
+    /// Enables TLS and requires it for the ordinary user.
     pub fn encrypt(&self, certificate: &str, key: &str) {
         for (name, text) in [("server.crt", certificate), ("server.key", key)] {
             let file = self.dir.join(name);
@@ -185,7 +184,7 @@ impl Postgres {
         run("pg_ctl", &["-D", text(&self.dir), "reload"]);
     }
 
-    /// Has the rules for ordinary users be of another kind.
+    /// Changes the connection type of the ordinary user's `pg_hba.conf` rule.
     pub fn lets_in(&self, before: &str, kind: &str) {
         let file = self.dir.join("pg_hba.conf");
         let rules = std::fs::read_to_string(&file).expect("pg_hba.conf");
@@ -194,12 +193,11 @@ impl Postgres {
         run("pg_ctl", &["-D", text(&self.dir), "reload"]);
     }
 
-    /// Makes a primary of a standby.
     pub fn promote(&self) {
         run("pg_ctl", &["-D", text(&self.dir), "-w", "promote"]);
     }
 
-    /// A session of the superuser.
+    /// Connects as the superuser.
     pub async fn superuser(&self) -> tokio_postgres::Client {
         let mut config = tokio_postgres::Config::new();
         config.host("127.0.0.1").port(self.port).user("postgres").dbname("postgres");
@@ -208,22 +206,22 @@ impl Postgres {
         client
     }
 
-    /// Ends it in order, as a switchover does.
+    /// Fast shutdown, as in a switchover.
     pub fn stop(&self) {
         run("pg_ctl", &["-D", text(&self.dir), "-m", "fast", "-w", "stop"]);
     }
 
-    /// Ends it as a crash would.
+    /// Immediate shutdown, which simulates a crash.
     pub fn crash(&self) {
         run("pg_ctl", &["-D", text(&self.dir), "-m", "immediate", "-w", "stop"]);
     }
 
-    /// What it has written into its log.
+    /// Returns the server log.
     pub fn log(&self) -> String {
         std::fs::read_to_string(self._root.path().join("log")).expect("a log")
     }
 
-    /// Where the proxy asks for verifiers.
+    /// Returns the proxy's source of SCRAM verifiers.
     pub fn source(&self) -> Source {
         let passfile = self._root.path().join("passfile");
         std::fs::write(&passfile, "*:*:*:postgres:whatever\n").expect("a file");
@@ -231,7 +229,7 @@ impl Postgres {
         Source { socket, user: "postgres".to_owned(), passfile }
     }
 
-    /// Where clients find it.
+    /// Returns the server's name and address for routes.
     pub fn server(&self) -> Server {
         Server { name: self.name.to_owned(), address: format!("127.0.0.1:{}", self.port) }
     }

@@ -1,4 +1,4 @@
-//! How a standby by hand goes away and comes back: with PostgreSQL's own tools and nothing else.
+//! Removes a server from the baseline cluster and rejoins it using only PostgreSQL's own tools.
 
 use std::time::Instant;
 
@@ -7,8 +7,8 @@ use quorate_harness::{Conn, HEAL, Proc, until};
 
 use super::{Floor, NAMES, fs, since_ms, slot};
 
-/// Whether the standby `name` holds `slot` and has caught up, asked of the primary. A base backup
-/// holds the slot as well, under another name.
+/// Returns a query for the primary that checks whether standby `name` holds `slot` and has caught
+/// up. A base backup also holds the slot, but under another name.
 pub fn streaming_sql(name: &str, slot: &str) -> String {
     format!(
         "SELECT count(*) FROM pg_replication_slots s \
@@ -18,22 +18,22 @@ pub fn streaming_sql(name: &str, slot: &str) -> String {
 }
 
 impl Floor {
-    /// A server that is no primary.
+    /// Returns the index of a standby.
     pub fn standby(&self) -> usize {
         self.roles().1
     }
 
-    /// The number of the primary.
+    /// Returns the index of the primary.
     pub fn primary(&self) -> usize {
         self.primary
     }
 
-    /// The superuser on server `i`.
+    /// Connects to server `i` as the superuser.
     pub async fn superuser_of(&self, i: usize) -> Conn {
         self.conn(i).await
     }
 
-    /// Stops server `i` in order.
+    /// Shuts down server `i` cleanly.
     pub async fn stop_one(&mut self, i: usize) {
         self.signal(i, Signal::SIGINT);
         self.ended(i).await;
@@ -44,8 +44,8 @@ impl Floor {
         fs::remove_dir_all(self.data(i)).expect("a data directory");
     }
 
-    /// Makes the primary write what nobody else gets, kills it, and lets another take over. Returns
-    /// the number of the dead one.
+    /// Makes the primary write WAL that no standby receives, kills it and fails over. Returns the
+    /// index of the old primary.
     pub async fn diverge(&mut self, write: &str) -> usize {
         let (old, first, second) = self.roles();
         let conn = self.superuser().await;
@@ -57,7 +57,7 @@ impl Floor {
         }
         conn.must(write).await;
         self.take_over(|_| receivers.iter().for_each(|r| r.thaw())).await;
-        // Until then pg_rewind would look at the old timeline.
+        // Before this checkpoint, pg_rewind would see the old timeline.
         self.superuser().await.must("CHECKPOINT").await;
         old
     }
@@ -70,7 +70,7 @@ impl Floor {
         children.filter(|p| p.title().contains("walreceiver")).collect()
     }
 
-    /// Starts server `i` with the data that it has. Returns after how many milliseconds it streamed.
+    /// Starts server `i` with its existing data. Returns the milliseconds until it streams.
     pub async fn follow(&mut self, i: usize) -> f64 {
         let begun = self.away(i).await;
         self.begin_to_follow(i);
@@ -78,7 +78,7 @@ impl Floor {
         since_ms(begun)
     }
 
-    /// Turns the data of server `i` back and starts it.
+    /// Runs `pg_rewind` on server `i` and starts it.
     pub async fn rewind(&mut self, i: usize) -> f64 {
         let begun = self.away(i).await;
         let (data, primary) = (self.data(i).display().to_string(), self.primary);
@@ -99,7 +99,8 @@ impl Floor {
         since_ms(begun)
     }
 
-    /// Nobody holds the slot of server `i` yet: what is waited for is new.
+    /// Asserts that server `i` is not streaming yet, so that a later wait measures a new
+    /// connection. Returns the current time.
     async fn away(&self, i: usize) -> Instant {
         let conn = self.superuser().await;
         assert_eq!(conn.must(&streaming_sql(NAMES[i], &slot(i))).await, "0", "it streams already");

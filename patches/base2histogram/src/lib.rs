@@ -1,7 +1,8 @@
-//! A histogram with a bucket for each power of two.
+//! A histogram with one bucket per power of two.
 //!
-//! Offers what openraft calls of the crate of the same name, without that one's lookup tables for
-//! sixteen precisions, which take 24 MB in every process. Percentiles are exact to a factor of two.
+//! Provides the API that openraft uses from the crate of the same name, without that crate's lookup
+//! tables for sixteen precisions, which take 24 MB in every process. Percentiles are accurate to a
+//! factor of two.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -23,7 +24,6 @@ impl<T> Default for Histogram<T> {
 }
 
 impl<T> Histogram<T> {
-    /// An empty histogram.
     pub fn new() -> Self {
         Self::default()
     }
@@ -40,12 +40,12 @@ impl<T> Histogram<T> {
         }
     }
 
-    /// How many values were counted.
+    /// Returns the number of recorded values.
     pub fn total(&self) -> u64 {
         self.counts.iter().sum()
     }
 
-    /// The least value of the bucket that holds the value at `fraction` (0 to 1) of all.
+    /// Returns the lower bound of the bucket that contains the quantile `fraction` (0 to 1).
     pub fn percentile(&self, fraction: f64) -> u64 {
         let wanted = ((self.total() as f64 * fraction).ceil() as u64).max(1);
         let mut seen = 0;
@@ -58,7 +58,6 @@ impl<T> Histogram<T> {
         0
     }
 
-    /// The usual percentiles.
     pub fn percentile_stats(&self) -> PercentileStats {
         PercentileStats {
             samples: self.total(),
@@ -74,7 +73,7 @@ impl<T> Histogram<T> {
     }
 }
 
-/// The usual percentiles of a histogram.
+/// Commonly used percentiles of a histogram.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub struct PercentileStats {
@@ -96,17 +95,16 @@ impl fmt::Display for PercentileStats {
     }
 }
 
-/// Several histograms as text, one a line.
+/// Text rendering of several histograms, one per line.
 #[derive(Debug, Clone, Default)]
 pub struct AsciiChart(Vec<(String, PercentileStats)>);
 
 impl AsciiChart {
-    /// Without a histogram.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds one.
+    /// Adds a histogram.
     #[allow(clippy::should_implement_trait)]
     pub fn add<T>(mut self, name: impl Into<String>, histogram: Histogram<T>) -> Self {
         self.0.push((name.into(), histogram.percentile_stats()));

@@ -1,11 +1,11 @@
-//! The barrier: proof that enough members have flushed WAL of this epoch, under the synchronous
-//! setting of this epoch.
+//! The barrier: proof that enough members have flushed WAL of this epoch, under this epoch's
+//! synchronous setting.
 //!
-//! Owns its two steps. First every walsender that began before the new setting was in force is
-//! ended, since the number of confirmations that it counts with is visible nowhere. Then a
-//! position has to be confirmed by members that are found by the walsender that holds their slot:
-//! a slot has one holder, so a half-open walsender beside its successor does not count twice, and
-//! nobody counts by calling itself `application_name`.
+//! It has two steps. First, every walsender that started before the new setting took effect is
+//! terminated, because the number of acknowledgments that it requires is not visible anywhere. Then
+//! members must acknowledge an LSN. Each is identified by the walsender that holds its slot. A slot
+//! has one holder, so a half-open walsender next to its successor does not count twice, and no
+//! client counts merely by its `application_name`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,55 +20,44 @@ use crate::driver;
 
 const POLL: Duration = Duration::from_millis(2);
 
-/// For how long an ended walsender's slot is awaited before the next one is ended. Its standby
-/// comes back within `wal_retrieve_retry_interval` and a connection; one that does not come back
-/// must not keep the others from having the new setting.
+/// Time to wait for a terminated walsender's standby to reconnect before terminating the next. It
+/// needs `wal_retrieve_retry_interval` plus a connection. A standby that does not return must not
+/// keep the others from getting the new setting.
 const RETURN_WAIT: Duration = Duration::from_millis(400);
 
-/// Why there is no barrier.
+/// Reason that a barrier failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The server is not a primary.
     #[error("the server is a standby")]
     Standby,
-    /// The setting is not in force.
+    /// The setting did not take effect.
     #[error(
         "synchronous_standby_names is {found:?} and did not become {expected:?} in {deadline:?}"
     )]
-    NotInForce {
-        /// The value.
-        found: String,
-        /// The value wanted.
-        expected: String,
-        /// The time it had.
-        deadline: Duration,
-    },
-    /// Walsenders of before do not end.
+    NotInForce { found: String, expected: String, deadline: Duration },
     #[error("walsenders with the old setting did not end within {0:?}")]
     Walsenders(Duration),
-    /// Too few confirmed.
+    /// Too few members acknowledged the LSN.
     #[error(
         "{} of the {wanted} members needed confirmed {lsn} within {deadline:?}", confirmed.len()
     )]
     Unconfirmed {
-        /// The position.
         lsn: Lsn,
-        /// How many are needed.
+        /// Number of acknowledgments required.
         wanted: usize,
-        /// Those that confirmed.
+        /// Members that acknowledged.
         confirmed: BTreeSet<MemberName>,
-        /// The time they had.
         deadline: Duration,
     },
-    /// More members are needed than are given.
+    /// The quorum is larger than the number of members.
     #[error("{wanted} members must confirm, but only {given} can")]
     Impossible {
-        /// How many are needed.
+        /// Number of acknowledgments required.
         wanted: usize,
-        /// How many are given.
+        /// Number of members available.
         given: usize,
     },
-    /// The server did not answer as needed.
+    /// A call to the server failed.
     #[error(transparent)]
     Server(#[from] driver::Error),
 }
@@ -85,32 +74,32 @@ impl From<Error> for driver::Error {
     }
 }
 
-/// A member and its slot here.
+/// A standby whose acknowledgment counts toward the barrier.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Confirmer {
     /// The member. Its lineage was verified in this epoch.
     pub member: MemberName,
-    /// Its slot.
+    /// Name of its replication slot.
     pub slot: String,
-    /// The name under which its confirmations count.
+    /// The `application_name` under which its acknowledgments count.
     pub name: String,
 }
 
-/// Walsenders that began before a setting was in force, as far as is known.
+/// Walsenders that may have started before a setting took effect.
 ///
-/// They are told by the list of those that were there once it was, and not by their start alone:
-/// that is wall-clock time, which is set back now and then.
+/// They are identified by a list taken when it took effect. Start time alone is not enough, because
+/// the wall clock can be set back.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Old {
-    /// Process and start, in microseconds since 1970, of each that was there.
+    /// PID and start time, in microseconds since 1970, of each listed walsender.
     listed: Option<BTreeSet<(i32, i64)>>,
-    /// When the setting was loaded, in microseconds since 1970.
+    /// Time at which the setting was loaded, in microseconds since 1970.
     loaded_us: i64,
 }
 
 impl Old {
-    /// Whether a walsender may have begun before. One that was just being started when the list was
-    /// made is told by its start.
+    /// Checks whether a walsender may predate the setting. One that was just starting when the list
+    /// was taken is identified by its start time.
     fn has(&self, walsender: &Walsender) -> bool {
         let one = (walsender.pid, walsender.backend_start_us);
         let listed = self.listed.as_ref().is_none_or(|listed| listed.contains(&one));
@@ -118,12 +107,13 @@ impl Old {
     }
 }
 
-/// Makes sure that every walsender runs with `synchronous_standby_names = expected`, which the
-/// caller has written: reloads where it is not in force, then ends those that began before, one by
-/// one, so that confirmations keep coming from the others. Base backups are left alone: they
-/// confirm nothing. Returns the processes that were ended. `old` is kept by the caller from one
-/// attempt to the next, for as long as it is about this setting in this life of the server: then
-/// nobody is ended twice.
+/// Ensures that every walsender runs with `synchronous_standby_names = expected`, which the caller
+/// has written. Reloads if necessary, then terminates the older walsenders one at a time, so that
+/// the others keep acknowledging. Base backups acknowledge nothing and are left alone. Returns the
+/// terminated PIDs.
+///
+/// The caller keeps `old` across attempts for the same setting and server run, so that no standby
+/// is disconnected twice.
 pub async fn refresh_walsenders<RT: Runtime, S: Server>(
     server: &mut S,
     expected: &str,
@@ -149,8 +139,8 @@ pub async fn refresh_walsenders<RT: Runtime, S: Server>(
             }
             RT::sleep(POLL).await;
         }
-        // This session read the files later than the postmaster did. What the postmaster started
-        // after that has the new setting from its first moment.
+        // This session read the files after the postmaster did. Any process started since has had
+        // the new setting from the beginning.
         if old.listed.is_none() {
             old.loaded_us = server.loaded_us().await?;
             let there = server.primary_status().await?.walsenders;
@@ -186,8 +176,8 @@ pub async fn refresh_walsenders<RT: Runtime, S: Server>(
     }
 }
 
-/// The next walsender that began before the setting was in force. One that was told to end but is
-/// still there is looked for again and again: until it is gone it can release a commit.
+/// Returns the next walsender that predates the setting. Keeps polling while a terminated one still
+/// exists, because it can release a commit until it has exited.
 async fn next_old<RT: Runtime, S: Server>(
     server: &mut S,
     old: &Old,
@@ -205,7 +195,7 @@ async fn next_old<RT: Runtime, S: Server>(
     }
 }
 
-/// Waits until the walsender is gone and its slot is used by another that streams.
+/// Waits until the walsender has exited and another one streams from its slot.
 async fn await_return<RT: Runtime, S: Server>(
     server: &mut S,
     pid: i32,
@@ -223,8 +213,8 @@ async fn await_return<RT: Runtime, S: Server>(
     }
 }
 
-/// Waits until `wanted` of the members have flushed to `lsn`. Returns those that have: at least
-/// `wanted`, perhaps more. With 0 wanted it returns at once.
+/// Waits until `wanted` of the members have flushed up to `lsn`, and returns all that have. Returns
+/// at once if `wanted` is 0.
 pub async fn confirm_flush<RT: Runtime, S: Server>(
     server: &mut S,
     lsn: Lsn,
@@ -232,7 +222,7 @@ pub async fn confirm_flush<RT: Runtime, S: Server>(
     confirmers: &[Confirmer],
     deadline: Duration,
 ) -> std::result::Result<BTreeSet<MemberName>, Error> {
-    // Two names of members can give the same name of a slot: it counts once.
+    // Two member names can map to the same slot name, which counts only once.
     let by_slot: BTreeMap<_, _> = confirmers.iter().map(|c| (&c.slot, c)).collect();
     let given = by_slot.values().map(|c| &c.member).collect::<BTreeSet<_>>().len();
     if wanted > given {
@@ -247,11 +237,11 @@ pub async fn confirm_flush<RT: Runtime, S: Server>(
             }
             for walsender in status.walsenders {
                 let member = walsender.slot.as_ref().and_then(|slot| by_slot.get(slot));
-                // The slot is what counts; the name tells a walreceiver from a base backup, which
-                // holds the slot too and confirms WAL that no standby has yet.
+                // The slot identifies the member. The name distinguishes a walreceiver from a base
+                // backup, which also holds the slot and acknowledges WAL that no standby has yet.
                 let own = member.filter(|c| walsender.application_name == c.name);
-                // A standby tells the end of its own WAL at once, whatever it is being sent: only one
-                // that was sent the position itself confirms it.
+                // A standby reports the end of its own WAL at once, whatever it is being sent. Only
+                // one that was actually sent the LSN acknowledges it.
                 let streams = walsender.state == "streaming" && walsender.sent >= Some(lsn);
                 if let (Some(own), true) = (own, streams && walsender.flush >= Some(lsn)) {
                     confirmed.insert(own.member.clone());
@@ -284,10 +274,10 @@ mod tests {
         let old = Old { listed, loaded_us: 500 };
         assert!(old.has(&walsender(10, 8_000)));
         assert!(old.has(&walsender(11, 400)));
-        // One that was not in the list yet, and began before.
+        // This one was not listed yet, but started earlier.
         assert!(old.has(&walsender(12, 499)));
         assert!(!old.has(&walsender(13, 501)));
-        // Another process with the number of one that has ended.
+        // A new process that reuses the PID of an exited one.
         assert!(!old.has(&walsender(10, 600)));
     }
 

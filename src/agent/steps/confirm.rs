@@ -1,8 +1,8 @@
-//! Confirming that a primary runs with its synchronous configuration, and that enough standbys have
+//! Confirms that a primary runs with its synchronous configuration, and that enough standbys have
 //! WAL of its epoch.
 //!
-//! Owns the order: the names are in force, every walsender has them, then a record of now is confirmed.
-//! Whoever opens for writes earlier would show what can be lost.
+//! The order matters: the standby names take effect, every walsender has them, and then a new WAL
+//! record is acknowledged. Opening for writes any earlier would expose data that can be lost.
 
 use std::time::Duration;
 
@@ -18,11 +18,11 @@ use super::walsenders::{NAMES_CHANGED, Refreshed, Refreshing};
 use super::{Driver, Result, Server, check};
 use crate::driver::Error;
 
-/// How long a barrier may take, each of its two steps.
+/// Timeout of each of the barrier's two steps.
 const BARRIER: Duration = Duration::from_secs(2);
 
-/// Runs with `sync`, and waits for its barrier. Returns the postmaster's start, in microseconds since
-/// 1970.
+/// Applies `sync` and waits for its barrier. Returns the postmaster's start time, in microseconds
+/// since 1970.
 pub async fn confirm<RT: Runtime, D: Driver>(
     driver: &D,
     server: &mut D::Server,
@@ -42,7 +42,7 @@ pub async fn confirm<RT: Runtime, D: Driver>(
     let status = server.primary_status().await?;
     let names_in_force = status.synchronous_standby_names == refreshed.names;
     for member in &sync.members {
-        // Who has none that serves gets nothing, and would never confirm.
+        // A standby without a usable slot receives nothing and would never acknowledge.
         let slot = status.slots.get(&member.slot_name());
         if slot.is_none_or(|s| s.wal_status.as_deref() == Some("lost")) {
             driver.make_slot(server, member, !writes_open).await?;
@@ -50,7 +50,8 @@ pub async fn confirm<RT: Runtime, D: Driver>(
     }
     if !known || !names_in_force {
         if !names_in_force {
-            // Nobody is known to run with it any more, and stays unknown where this is left.
+            // No walsender is known to use the setting any more. That must also hold if this call
+            // is canceled.
             driver.walsenders(|known| known.forget());
         }
         become_primary::<RT, D>(driver, server, epoch, sync, !writes_open).await?;
@@ -60,10 +61,10 @@ pub async fn confirm<RT: Runtime, D: Driver>(
             barrier::refresh_walsenders::<RT, _>(server, names, old, BARRIER).await?
         };
         info!(%sync, ended = ended.len(), "every walsender runs with the configuration");
-        // Once for a setting: a retry of the barrier must not cut the standbys off again.
+        // Do this once per setting: a retry of the barrier must not disconnect the standbys again.
         driver.walsenders(|known| known.settle(refreshed.clone()));
     }
-    // Waiters of before are looked at again when the standbys report a record behind theirs.
+    // Commits that are already waiting are reevaluated when the standbys report a later record.
     let lsn = server.emit().await?;
     let confirmer = |member: &MemberName| Confirmer {
         member: member.clone(),
@@ -75,7 +76,7 @@ pub async fn confirm<RT: Runtime, D: Driver>(
     let confirmed =
         barrier::confirm_flush::<RT, _>(server, lsn, wanted, &confirmers, BARRIER).await;
     if let Err(e) = confirmed {
-        // Perhaps the one that is waited for has to be rewound first, or is not let in.
+        // The missing standby may need a rewind first, or its login may be rejected.
         driver.help_standbys();
         return Err(e.into());
     }

@@ -1,7 +1,7 @@
-//! A standby that follows: whether it gets on, and why not.
+//! Tracks a following standby's progress and diagnoses why it receives no WAL.
 //!
-//! Owns when its primary is asked why no WAL comes, and which answers mean that none ever will. What is
-//! not certain is no reason to copy anything.
+//! Decides when to query the primary, and which results mean that the WAL will never arrive. An
+//! uncertain result never causes a re-clone.
 
 use std::time::Duration;
 
@@ -11,43 +11,44 @@ use super::source::Asker;
 use super::{Awake, Result};
 use crate::driver::RunRole;
 
-/// How long a standby may wait for WAL without getting any before its primary is asked why.
+/// Time without WAL after which the primary is queried for the cause.
 const SILENT: Duration = Duration::from_secs(1);
-/// How often in a row a standby must be seen to stream until it is believed.
+/// Consecutive observations needed before a standby counts as streaming.
 const STREAMING_SEEN_MIN: u32 = 3;
-/// How often it is asked.
+/// Interval between queries to the primary.
 const ASK_EVERY: Duration = Duration::from_secs(5);
-/// How long the primary may take to answer.
+/// Timeout of a query to the primary.
 pub const ASK: Duration = Duration::from_millis(600);
-/// How long a standby looks for its primary without a pause.
+/// Period during which a standby retries connecting to its primary without delay.
 const EAGER_MAX: Duration = Duration::from_secs(10);
 
-/// How long replay may wait for WAL that the standby has flushed already, although its primary answers.
+/// Maximum time that replay may wait for WAL that the standby has already flushed, while its
+/// primary responds.
 const STUCK_MAX: Duration = Duration::from_secs(5);
 
-/// What the running standby follows, and how that goes.
+/// The running standby's upstream and streaming progress.
 #[derive(Debug, Clone)]
 pub struct Following {
     /// The primary's `host:port`.
     address: String,
-    /// Since when it is followed.
+    /// Time at which the standby started to follow it.
     begun: Awake,
-    /// Since when it neither streams nor gets on.
+    /// Time since which the standby has neither streamed nor replayed.
     silent_since: Awake,
-    /// Where it was then.
+    /// Replay LSN at that time.
     replay: Lsn,
-    /// How often in a row it was seen to stream.
+    /// Consecutive observations of streaming.
     seen_streaming: u32,
-    /// When the primary was last asked why.
+    /// Time of the last query to the primary.
     asked: Option<Awake>,
-    /// What it said.
+    /// Result of that query: the reason that the WAL is unavailable, if it is.
     lacks: Option<String>,
     /// Whether the primary, when last asked, had the WAL from a flush LSN that replay does not reach.
     can_refetch: bool,
 }
 
 impl Following {
-    /// From now on this `host:port` is followed.
+    /// Starts tracking the upstream at this `host:port`.
     pub fn new(address: &str, now: Awake) -> Self {
         let address = address.to_owned();
         Self {
@@ -62,12 +63,13 @@ impl Following {
         }
     }
 
-    /// The `host:port` that it takes WAL from.
+    /// Returns the `host:port` of the upstream.
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    /// One that still replays what it has lacks nothing, wherever its primary is.
+    /// Records the replay LSN. A standby that is still replaying lacks no WAL, wherever its primary
+    /// is.
     fn note_replay(&mut self, replay: Lsn, now: Awake) {
         if replay != self.replay {
             self.replay = replay;
@@ -76,7 +78,8 @@ impl Following {
         }
     }
 
-    /// A walreceiver that asks for WAL that is gone streams for a moment before it is told so.
+    /// Records an observation of streaming. One is not enough: a walreceiver that requests removed
+    /// WAL streams briefly before it gets the error.
     fn note_streaming(&mut self, now: Awake) {
         self.seen_streaming = self.seen_streaming.saturating_add(1);
         if self.seen_streaming >= STREAMING_SEEN_MIN {
@@ -86,7 +89,7 @@ impl Following {
         }
     }
 
-    /// Whom to ask why nothing comes, where it is time for that again.
+    /// Returns the address to query about the stall, if a query is due.
     pub fn whom_to_ask(&mut self, now: Awake) -> Option<String> {
         let due = self.asked.is_none_or(|at| now.saturating_sub(at) >= ASK_EVERY);
         if now.saturating_sub(self.silent_since) < SILENT || !due {
@@ -96,7 +99,8 @@ impl Following {
         Some(self.address.clone())
     }
 
-    /// Whether it was only just begun, so that the standby looks for its primary without a pause.
+    /// Checks whether following has only just started, so that the standby reconnects without
+    /// delay.
     pub fn is_eager(&self, now: Awake) -> bool {
         now.saturating_sub(self.begun) < EAGER_MAX
     }
@@ -111,12 +115,12 @@ impl Following {
         })
     }
 
-    /// Whether it was last seen to stream.
+    /// Returns whether the standby was streaming when last observed.
     pub fn streams(&self) -> bool {
         self.seen_streaming > 0
     }
 
-    /// Of a server that is taken over as it runs.
+    /// Creates the state for a reattached server, if it is a following standby.
     pub fn of_run(role: &RunRole, now: Awake) -> Option<Self> {
         match role {
             RunRole::Following { address, .. } => Some(Self::new(address, now)),
@@ -125,8 +129,8 @@ impl Following {
     }
 }
 
-/// Takes in what a standby shows, and says why its primary cannot serve it any more, where that is so.
-/// `awaits`: it has replayed all WAL that it has. The primary is asked only from time to time.
+/// Records a standby's status, and returns the reason if its primary can no longer supply its WAL.
+/// `awaits` is whether it has replayed all local WAL. The primary is queried only periodically.
 pub async fn lacks_wal(
     asker: &impl Asker,
     streams: bool,
@@ -159,12 +163,12 @@ pub async fn lacks_wal(
 
 async fn ask_for_wal(asker: &impl Asker, address: &str, flushed: Lsn) -> Result<Option<String>> {
     let remote = asker.remote(address)?;
-    // A standby that serves others may lack what the primary has.
+    // An upstream standby may lack WAL that the primary has.
     let Some(writes) = asker.place(&remote, ASK).await?.writes else { return Ok(None) };
     if let Some(own) = asker.newest_timeline_at(flushed).await?.filter(|own| *own > writes.timeline)
     {
-        // It was taken from a server that was promoted past the control plane: while a primary
-        // writes, nobody was granted a later epoch.
+        // This WAL came from a server that was promoted outside the control plane: no later epoch
+        // is granted while a primary writes.
         return Ok(Some(format!(
             "its log is of timeline {own}, and {address} writes {}",
             writes.timeline
@@ -177,7 +181,7 @@ async fn ask_for_wal(asker: &impl Asker, address: &str, flushed: Lsn) -> Result<
              never written that"
         )));
     }
-    // A walreceiver asks from the beginning of a segment on.
+    // A walreceiver requests WAL from the start of a segment.
     let segment_end = flushed.0 - flushed.0 % segment_bytes.max(1) + segment_bytes;
     if writes.flush.0 >= segment_end && !asker.has_wal(&remote, flushed, ASK).await? {
         return Ok(Some(format!("{address} does not have WAL of {flushed} any more")));
@@ -185,10 +189,10 @@ async fn ask_for_wal(asker: &impl Asker, address: &str, flushed: Lsn) -> Result<
     Ok(None)
 }
 
-/// Whether a standby that has stopped to stream waits for the rest of a record that was never finished: a
-/// primary without room can end in the middle of one, and the next one goes on from before it. A server
-/// looks for the rest in the segment that it would be in, so that is where it asks from, though nothing of
-/// it is there yet; and it never looks at the beginning again.
+/// Checks whether a standby that stopped streaming waits for the rest of a record that was never
+/// completed. A primary with a full disk can exit in the middle of a record, and the next primary
+/// continues from before it. The standby then requests the segment that would hold the rest,
+/// although none of it exists yet, and never rereads the start of the record.
 fn waits_for_the_rest(flushed: Lsn, written: Lsn, segment_bytes: u64) -> bool {
     flushed > written && flushed.0.is_multiple_of(segment_bytes.max(1))
 }
@@ -200,9 +204,9 @@ mod tests {
     #[test]
     fn the_rest_of_a_record_that_was_never_finished_is_no_log_to_wait_for() {
         let waits = |flushed, written| waits_for_the_rest(Lsn(flushed), Lsn(written), 16 << 20);
-        // As it was seen after all disks of a cluster had been full.
+        // Values observed after all disks of a cluster had filled up.
         assert!(waits(0x600_0000, 0x5FA_6C28));
-        // A stream that begins, one that has caught up, and one that is ahead by a loss.
+        // A stream that is starting, one that has caught up, and one that is ahead after data loss.
         assert!(!waits(0x600_0000, 0x600_0028));
         assert!(!waits(0x600_0000, 0x600_0000));
         assert!(!waits(0x5FA_6D00, 0x5FA_6C28));

@@ -8,10 +8,11 @@ use super::settings::become_primary;
 use super::walsenders::{NAMES_CHANGED, Refreshed, still_refreshed};
 use super::{Driver, Result, Server, check};
 
-/// Lifts the hold on writes. `sync` is what the primary runs with.
+/// Lifts the hold on writes. `sync` is the configuration that the primary must be running with.
 ///
 /// # Errors
-/// [`crate::driver::Error::Unconfirmed`]: it may run with something else. Nothing was changed.
+/// [`crate::agent::driver::Error::Unconfirmed`]: it may be running with another one. Nothing was
+/// changed.
 pub async fn open_writes<RT: Runtime, D: Driver>(
     driver: &D,
     server: &mut D::Server,

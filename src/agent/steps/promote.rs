@@ -1,7 +1,7 @@
-//! The promotion of a sealed standby to the timeline whose number is its epoch.
+//! Promotes a sealed standby to the timeline whose ID equals its epoch.
 //!
-//! Before it the caller has the grant, and the first renewal in the new epoch. After it comes the
-//! barrier, and only then are writes let in.
+//! The caller already has the grant and the first lease renewal of the new epoch. The barrier
+//! follows, and only then are writes accepted.
 
 use std::time::Duration;
 
@@ -17,47 +17,39 @@ use super::walsenders::Refreshed;
 use super::{Driver, Result, Server, check, timed_out};
 use crate::driver;
 
-/// How long a promotion may take. Measured: 40 to 120 ms.
+/// Timeout of a promotion. Measured: 40 to 120 ms.
 const PROMOTE: Duration = Duration::from_secs(5);
-/// How often the server is asked whether recovery has ended.
+/// Interval between checks for the end of recovery.
 const PROMOTE_POLL: Duration = Duration::from_millis(1);
-/// How long walsenders of before may take to end.
+/// Timeout for the old walsenders to exit.
 const WALSENDERS: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(2);
 
-/// Why there was no promotion, or not the right one.
+/// Reason that a promotion failed or had the wrong result.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// It is a primary already, of another timeline.
+    /// The server is already a primary, on another timeline.
     #[error("the server is a primary already, on timeline {found}")]
-    AlreadyPrimary {
-        /// Its timeline.
-        found: Timeline,
-    },
-    /// It still takes WAL.
+    AlreadyPrimary { found: Timeline },
+    /// The standby still receives WAL.
     #[error("the standby is not sealed: its walreceiver is there")]
     NotSealed,
-    /// PostgreSQL took another number. The server must be killed: two timelines could get the
-    /// same number.
+    /// PostgreSQL chose another timeline ID. The server must be killed, because two timelines could
+    /// get the same ID.
     #[error("the server was promoted to timeline {found} and not to {wanted}")]
-    WrongTimeline {
-        /// The number that it took.
-        found: Timeline,
-        /// The number of the epoch.
-        wanted: Timeline,
-    },
-    /// There is no history file of the new timeline.
+    WrongTimeline { found: Timeline, wanted: Timeline },
     #[error("timeline {0} has no history file")]
     NoHistory(Timeline),
-    /// It took too long. Whether the server is a primary now is unknown.
+    /// The promotion timed out. Whether the server is now a primary is unknown.
     #[error("the promotion did not end within {0:?}")]
     Deadline(Duration),
-    /// The server did not answer as needed.
+    /// A call to the server failed.
     #[error(transparent)]
     Server(#[from] driver::Error),
 }
 
-/// Where nobody knows whether the server is a primary the answer is "unknown", never "no".
+/// If the server may have become a primary, the error is an unknown outcome, never a definite
+/// failure.
 impl From<Error> for driver::Error {
     fn from(error: Error) -> Self {
         match error {
@@ -72,8 +64,8 @@ impl From<Error> for driver::Error {
     }
 }
 
-/// Promotes the running sealed standby to the timeline of `epoch`, with `sync` in force and writes held
-/// back from before the promotion on. Returns where each epoch begins.
+/// Promotes the running sealed standby to the timeline of `epoch`. `sync` and the hold on writes
+/// take effect before the promotion. Returns the start LSN of each epoch.
 pub async fn promote<RT: Runtime, D: Driver>(
     driver: &D,
     server: &mut D::Server,
@@ -88,14 +80,14 @@ pub async fn promote<RT: Runtime, D: Driver>(
     become_primary::<RT, D>(driver, server, epoch, before, true).await?;
     end_walsenders::<RT, _>(server).await?;
     for member in &sync.members {
-        // Its walreceiver asks for it within milliseconds of the promotion.
+        // Its walreceiver requests the slot within milliseconds of the promotion.
         driver.make_slot(server, member, true).await?;
     }
     let turned = RT::timeout(PROMOTE, turn::<RT, _>(server, epoch)).await;
     let lineage = match turned.unwrap_or(Err(Error::Deadline(PROMOTE))) {
         Ok(lineage) => lineage,
         Err(e @ Error::WrongTimeline { .. }) => {
-            // Two timelines could get this number: nobody may ever see it.
+            // Two timelines could get this ID, so this one must never become visible.
             error!(error = %e, "PostgreSQL took another timeline: it is killed");
             driver.kill().await?;
             return Err(e.into());
@@ -106,13 +98,13 @@ pub async fn promote<RT: Runtime, D: Driver>(
         become_primary::<RT, D>(driver, server, epoch, sync, true).await?;
     }
     info!(%epoch, start = %lineage.last().map(|l| l.start).unwrap_or_default(), "promoted");
-    // The postmaster had the names before the last walsender of before ended.
+    // The postmaster had the names before the last old walsender exited.
     let refreshed = Refreshed { guard, names: driver.names(sync) };
     driver.walsenders(|known| known.settle(refreshed));
     Ok(lineage)
 }
 
-/// Ends the walsenders of a standby, which count with the settings of before.
+/// Terminates the standby's walsenders, which still use the old settings.
 async fn end_walsenders<RT: Runtime, S: Server>(server: &mut S) -> Result<()> {
     let begun = server.now();
     let old = server.primary_status().await?.walsenders;
@@ -134,9 +126,9 @@ async fn end_walsenders<RT: Runtime, S: Server>(server: &mut S) -> Result<()> {
     }
 }
 
-/// Makes the sealed standby a primary of the timeline of `epoch`, and of no other. Called again after it
-/// has succeeded it only reports. Sessions older than the promotion are ended, except our own. It has no
-/// end of its own.
+/// Promotes the sealed standby to exactly the timeline of `epoch`. A repeated call after success
+/// only returns the lineage. Terminates all sessions older than the promotion except the agent's.
+/// The caller must apply a timeout.
 pub async fn turn<RT: Runtime, S: Server>(
     server: &mut S,
     epoch: Epoch,
@@ -164,7 +156,7 @@ pub async fn turn<RT: Runtime, S: Server>(
         });
     }
     if status.in_recovery {
-        // Those that came between the first look and the end of recovery.
+        // Terminate the sessions that connected between the first pass and the end of recovery.
         let now = server.clock_us().await?;
         while server.end_clients(Some(now)).await? > 0 {
             RT::sleep(PROMOTE_POLL).await;

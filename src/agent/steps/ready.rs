@@ -1,8 +1,8 @@
-//! Getting ready for an ordered stop: what the last checkpoint would have to write is written before,
-//! while clients go on.
+//! Runs checkpoints before a clean shutdown, while clients are still served, so that the shutdown
+//! checkpoint has little to write.
 //!
-//! Owns one run of checkpoints, which goes on by itself while its end is asked for again and again.
-//! It may take as long as it gets on.
+//! One series of checkpoints runs in the background while the caller polls for its end. It may take
+//! as long as it makes progress.
 
 use std::time::Duration;
 
@@ -15,40 +15,39 @@ use quorate_types::BootTime;
 use super::{Checkpoints, Postmaster, Result, timed_out};
 use crate::driver::{Error, Unready};
 
-/// A checkpoint that took longer than this leaves much to write for the next. So long is also waited
-/// before it is said that it goes on.
+/// A checkpoint that takes longer than this leaves much for the next one to write. This is also how
+/// long a poll waits before it reports progress.
 const SLOW: Duration = Duration::from_secs(1);
-/// So many are done in a row at most: where there is always as much to write, another does not help.
+/// Maximum number of consecutive checkpoints. Under a steady write load, more would not help.
 const ROUNDS: u32 = 4;
-/// How long one may take, and how long the checkpointer may be seen to do nothing.
+/// Timeout of one checkpoint, and the maximum time that the checkpointer may make no progress.
 const CHECKPOINT: Duration = Duration::from_secs(3600);
 const STILL: Duration = Duration::from_secs(5);
-/// How long it is of use that it was done.
+/// Time for which a completed series remains useful.
 const FRESH: Duration = Duration::from_secs(3);
 
-/// When it ended, and how.
+/// End time and result of the series, once it has finished.
 type Outcome = Option<(BootTime, Result<()>)>;
 
-/// A run of checkpoints.
+/// A series of checkpoints before a shutdown.
 pub struct Readying {
     begun: BootTime,
     outcome: watch::Receiver<Outcome>,
-    /// What was seen of it last, and when it last moved.
+    /// Last progress sample, and the time of the last progress.
     seen: Sight,
     moved: BootTime,
 }
 
-/// What the checkpointer and its disk do.
+/// Sample of the activity of the checkpointer and its disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sight {
-    /// The checkpointer.
     pub activity: Activity,
-    /// How many writes its disk has finished since the machine booted.
+    /// Writes that the disk has completed since boot.
     pub writes: Option<u64>,
 }
 
 impl Sight {
-    /// Whether anything was done since `before`.
+    /// Checks whether any work was done since `before`.
     pub(super) fn has_moved(&self, before: &Sight) -> bool {
         match (self.activity, before.activity) {
             (Activity::Runnable, _) => true,
@@ -60,8 +59,8 @@ impl Sight {
     }
 }
 
-/// Has checkpoints written, and waits for a moment. Returns what is still waited for; `None` once the
-/// server can be stopped.
+/// Starts the checkpoints if necessary and waits briefly. Returns what is still pending, or `None`
+/// once the server can be stopped.
 pub async fn get_ready<RT: Runtime, P: Postmaster>(postmaster: &P) -> Result<Option<Unready>> {
     let clock = postmaster.clock();
     let under_way = |run: &&Readying| match &*run.outcome.borrow() {
@@ -78,7 +77,7 @@ pub async fn get_ready<RT: Runtime, P: Postmaster>(postmaster: &P) -> Result<Opt
             let run = Readying { begun: now, outcome: outcome.clone(), seen, moved: now };
             postmaster.readying(|readying| *readying = Some(run));
             let (session, clock) = (postmaster.checkpoints(), clock.clone());
-            // Ends by its own bounds, and with the server.
+            // The task is bounded by its own timeouts, and ends with the server.
             drop(RT::spawn(async move {
                 let done = write(session, &clock).await;
                 tell.send_replace(Some((clock.now(), done)));
@@ -119,7 +118,7 @@ pub async fn get_ready<RT: Runtime, P: Postmaster>(postmaster: &P) -> Result<Opt
 async fn write(mut session: impl Checkpoints, clock: &impl Clock) -> Result<()> {
     for _ in 0..ROUNDS {
         let begun = clock.now();
-        // Where nobody is let in it is stopped without.
+        // If no session can be opened, the server is stopped without these checkpoints.
         if !session.checkpoint(CHECKPOINT).await? || clock.now().since(begun) <= SLOW {
             break;
         }

@@ -1,9 +1,10 @@
-//! The seal: after it a standby takes no WAL of an older epoch, and its position is final.
+//! Seals a running standby: afterwards it receives no WAL of an older epoch, and its end LSN is
+//! final.
 //!
-//! Owns the procedure on a running standby. The promise of the epoch was made durable before, by the
-//! caller. The position is what was *replayed*: what was received can stay ahead of it for ever, when
-//! the sender was cut off inside a record. Any other gap is reported as unreadable WAL. Where the deadline passes again and again, the caller kills
-//! the process tree and starts the server sealed.
+//! The caller has already made the promise of the epoch durable. The end LSN is the *replay* LSN,
+//! because the receive LSN can stay ahead forever if the sender was cut off inside a record. Any
+//! other gap is reported as unreadable WAL. After repeated timeouts, the caller kills the process
+//! tree and starts the server sealed.
 
 use std::future::Future;
 use std::time::Duration;
@@ -17,30 +18,31 @@ use quorate_types::{BootTime, Epoch, Lsn};
 use super::{Driver, Result, Server, timed_out};
 use crate::driver::{Error, Position};
 
-/// How long a server that does not take connections yet is waited for: a start after a crash takes
-/// about that long, and the next look should not come later than needed.
+/// Timeout for the server to accept connections. A start after a crash takes about this long, and
+/// the next attempt should come no later than necessary.
 const READY: Duration = Duration::from_secs(2);
-/// The first and the longest pause between two looks.
+/// Initial and maximum interval between connection attempts.
 const READY_POLL: Duration = Duration::from_millis(5);
 const READY_POLL_MAX: Duration = Duration::from_millis(40);
-/// How long a standby may take to come to rest. Measured: 23 to 37 ms.
+/// Timeout for replay to stop. Measured: 23 to 37 ms.
 const SEAL: Duration = Duration::from_secs(3);
-/// How long replay must stay before WAL that follows it is reported as unreadable.
+/// Time that the replay LSN must stay unchanged before the WAL after it is reported as unreadable.
 const CONFIRM_UNREADABLE: Duration = Duration::from_millis(500);
-/// How often the standby is looked at.
+/// Interval between status queries.
 const POLL: Duration = Duration::from_millis(2);
-/// For how many of the startup process's looks for more replay must rest.
+/// Number of the startup process's WAL retry intervals for which replay must be idle.
 const LOOKS: u32 = 2;
-/// From this version on the startup process is known to look at its signals between its wait and its next walreceiver
-/// (`WaitForWALToBecomeAvailable`). The short way of a seal rests on that.
+/// First major version whose startup process is known to handle signals between its wait and the
+/// start of the next walreceiver (`WaitForWALToBecomeAvailable`). The fast path of a seal depends
+/// on that.
 const SHORT_MAJOR: u32 = 15;
-/// Least number of times that the startup process must have been seen waiting meanwhile.
+/// Minimum number of samples in that time that must show the startup process waiting.
 const WAITS_SEEN_MIN: u32 = 4;
 
 /// Seals the running standby, or confirms that it is sealed. May be called again at any time.
 ///
 /// # Errors
-/// [`Error::NotReady`]: it starts, or replays a long record.
+/// [`Error::NotReady`]: the server is starting, or is replaying a long record.
 pub async fn seal<RT: Runtime, D: Driver>(
     driver: &D,
     server: &mut D::Server,
@@ -89,7 +91,7 @@ pub async fn seal<RT: Runtime, D: Driver>(
     Ok(Position { wal_epoch, lsn, lineage, unreadable })
 }
 
-/// Waits until the server takes connections.
+/// Waits until the server accepts connections.
 async fn await_ready<RT: Runtime, S: Server>(server: &mut S) -> Result<()> {
     let end = server.now().plus(READY);
     let mut pause = READY_POLL;
@@ -103,15 +105,15 @@ async fn await_ready<RT: Runtime, S: Server>(server: &mut S) -> Result<()> {
     }
 }
 
-/// Waits until a standby that was told to be sealed rests, and returns where. `last` is what it showed
-/// of itself last. It has no end of its own.
+/// Waits until replay has stopped on a standby with sealed settings, and returns the replay LSN.
+/// `last` receives its latest status. The caller must apply a timeout.
 ///
-/// Time is only needed to show that nothing is left to replay. A standby that has replayed all that it received shows
-/// that itself, once it cannot begin another walreceiver: the postmaster has signalled its startup process when it lets a
-/// `new_session` in.
+/// The waiting time only serves to show that nothing is left to replay. A standby that has replayed
+/// all received WAL shows that directly, once it cannot start another walreceiver. That holds when
+/// `new_session` succeeds, because the postmaster has signaled the startup process by then.
 ///
 /// # Errors
-/// It is a primary, or does not answer.
+/// The server is a primary or does not respond.
 pub async fn settle<RT: Runtime, S: Server>(
     server: &mut S,
     promise: Epoch,
@@ -119,7 +121,8 @@ pub async fn settle<RT: Runtime, S: Server>(
     new_session: impl Future<Output = bool> + Send,
 ) -> Result<Lsn> {
     let (mut new_session, mut is_signalled) = (Some(new_session), false);
-    // The position, since when it stands, and how often the startup process was seen waiting.
+    // The replay LSN, since when it is unchanged, and how often the startup process was seen
+    // waiting.
     let mut rest: Option<(Lsn, BootTime, u32)> = None;
     loop {
         let status = server.standby_status().await?;
@@ -155,12 +158,12 @@ pub async fn settle<RT: Runtime, S: Server>(
         if let Some(new_session) = new_session.take_if(|_| has_all && rest.is_some())
             && let Ok(true) = RT::timeout(S::SEALED_RETRY, new_session).await
         {
-            // Only what is seen from here on counts.
+            // Only samples from here on count.
             (is_signalled, rest) = (true, None);
             continue;
         }
         match rest {
-            // Twice, since one answer is not of one instant.
+            // Require two samples, because one status query is not atomic.
             Some((at, _, seen)) if is_signalled && has_all && waits && seen >= 2 => return Ok(at),
             Some((at, since, seen))
                 if waits
@@ -174,8 +177,8 @@ pub async fn settle<RT: Runtime, S: Server>(
     }
 }
 
-/// Whether the startup process waits for a session: for a lock, a snapshot, a pinned buffer or a
-/// tablespace in use (PostgreSQL manual, section 27.4.2).
+/// Checks whether the startup process waits for a session: for a lock, a snapshot, a pinned buffer
+/// or a tablespace in use (PostgreSQL manual, section 27.4.2).
 fn holds_replay_up(status: &StandbyStatus) -> bool {
     let event = status.startup_wait.as_deref().unwrap_or_default();
     // `Buffer` is what 19 calls `BufferPin`.

@@ -1,4 +1,4 @@
-//! A primary's settings, written and in force.
+//! Writes a primary's settings and waits for them to take effect.
 
 use std::time::Duration;
 
@@ -8,18 +8,18 @@ use quorate_types::Epoch;
 
 use super::{Driver, Result, Server, timed_out};
 
-/// How long a reload may take to be seen by new sessions. Measured: 3 to 12 ms.
+/// Timeout for new sessions to see a reload. Measured: 3 to 12 ms.
 const RELOAD: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(2);
 
-/// The settings on which a change of leadership rests, as a session has them.
+/// The settings that a failover depends on, as a session sees them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InForce {
     /// `synchronous_standby_names`.
     pub names: String,
-    /// Whether writes are held back; `None` where the settings do not say.
+    /// Whether writes are on hold; `None` if the setting is absent.
     pub held: Option<bool>,
-    /// The epoch that they are of; `None` where they do not say.
+    /// Epoch of the settings; `None` if the setting is absent.
     pub epoch: Option<u64>,
 }
 
@@ -32,7 +32,7 @@ pub(super) async fn become_primary<RT: Runtime, D: Driver>(
     held: bool,
 ) -> Result<()> {
     let wanted = InForce { names: driver.names(sync), held: Some(held), epoch: Some(epoch.0) };
-    // From the moment that another setting is written, walsenders can have it.
+    // Walsenders can pick up a new setting as soon as it is written.
     driver.walsenders(|known| known.keep_only(&wanted.names));
     driver.write_primary(server, epoch, sync, held).await?;
     let begun = server.now();

@@ -1,10 +1,9 @@
-//! Slots of the other members: each has one here, so that this member can serve it at once when it
-//! is promoted.
+//! Maintains a replication slot for every other member, so that this member can serve them as soon
+//! as it is promoted.
 //!
-//! Owns which slots there are, and what they hold back. On a standby they are moved forward, since
-//! nobody uses them there; on a primary an unused one keeps the WAL for a member that will come
-//! back. Nothing is kept for one that is away for too long, and no unused slot keeps dead rows:
-//! they would be kept on every member.
+//! On a standby the slots are unused, so they are advanced. On a primary an unused slot retains WAL
+//! for a returning member. Nothing is retained for a member that is unreachable for too long. No
+//! unused slot keeps its `xmin`, because dead rows would accumulate on every member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -18,68 +17,67 @@ use quorate_types::shown::Slot;
 use super::Awake;
 use crate::driver::{Other, UpkeepDuty};
 
-/// Prefix of the names of all slots that are ours, see `MemberName::slot_name`.
+/// Name prefix of all of Quorate's slots. See `MemberName::slot_name`.
 pub const PREFIX: &str = "quorate_";
-/// The slot that keeps WAL for the archive. No member has a name that begins with '_'.
+/// Name of the slot that retains WAL for the archive. No member name starts with '_'.
 pub const ARCHIVE: &str = "quorate__archive";
-/// A slot that is less behind than this is left alone: WAL is removed in whole segments.
+/// Minimum distance worth advancing a slot by, because WAL is removed in whole segments.
 const ADVANCE_BYTES_MIN: u64 = 1 << 20;
-/// A member that was heard of within this time is there: it gets a slot.
+/// A member that has reported within this time is reachable and gets a slot.
 const PRESENT: Duration = Duration::from_secs(10);
-/// Where there is no room left, nothing is kept for a member that is silent for so long.
+/// On a full disk, no WAL is retained for a member that has been unreachable this long.
 const SILENT_MAX: Duration = Duration::from_secs(30);
-/// An unused slot holds dead rows back for so long. Its member can be on its way back until then:
-/// queries that run on it are not cancelled for a restart.
+/// Time for which an unused slot keeps its `xmin`. Its member may be reconnecting, and a restart
+/// should not cancel the queries that run on it.
 const XMIN_KEPT: Duration = Duration::from_secs(30);
-/// A slot that is not used for a moment is that of a walreceiver which connects anew: so long it
-/// must be unused to be dropped. One that streams without being heard of would not get another.
+/// Minimum idle time before a slot is dropped. A briefly unused slot belongs to a reconnecting
+/// walreceiver, and a member that streams without reporting would not get a new one.
 const IDLE_MIN: Duration = Duration::from_secs(5);
 
-/// The slots of a running server, by one call each.
+/// Single operations on the replication slots of a running server.
 pub trait Slots: Send {
-    /// Why a call failed.
     type Error: Display + Send;
 
-    /// Whether it failed since somebody uses the slot.
+    /// Checks whether a call failed because the slot is active.
     fn is_in_use(error: &Self::Error) -> bool;
 
-    /// What is known of the slots. It is to be forgotten with the process tree.
+    /// Gives access to the slot state, which must be reset when the process tree exits.
     fn watch<T>(&self, look: impl FnOnce(&mut Watch) -> T) -> T;
 
-    /// Tells the operator.
+    /// Records a notice for the operator.
     fn note(&self, code: NoticeCode, text: String);
 
-    /// Makes a slot where it is not there. Returns whether it was made.
+    /// Creates a slot if it does not exist. Returns whether it was created.
     fn make(&mut self, name: &str) -> impl Future<Output = Result<bool, Self::Error>> + Send;
 
-    /// Drops a slot and makes it again.
+    /// Drops and recreates a slot.
     fn remake(&mut self, name: &str) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
-    /// Drops a slot. Returns whether it was there.
+    /// Drops a slot. Returns whether it existed.
     fn remove(&mut self, name: &str) -> impl Future<Output = Result<bool, Self::Error>> + Send;
 
-    /// Moves an unused slot forward.
+    /// Advances an unused slot.
     fn advance(
         &mut self,
         name: &str,
         to: Lsn,
     ) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
-    /// Makes an unused slot hold no dead rows back.
+    /// Clears the `xmin` of an unused slot.
     fn release(&mut self, name: &str) -> impl Future<Output = Result<(), Self::Error>> + Send;
 }
 
-/// What is known of the slots from earlier looks at this run of PostgreSQL.
+/// Slot observations from earlier rounds in this run of PostgreSQL.
 #[derive(Debug, Default)]
 pub struct Watch {
-    /// Since when a slot is not used, by [`Awake`].
+    /// Time since which each slot has been unused, as an [`Awake`] value.
     idle_since: BTreeMap<String, Awake>,
-    /// Since when a slot is not used by a member of which it is not known that it streams from
-    /// anybody: it may well be heard of all the while.
+    /// Time since which each slot has been unused while its member is not known to stream from any
+    /// source. The member may still be reporting.
     useless_since: BTreeMap<String, Awake>,
-    /// Slots that were there.
+    /// Slots that have existed.
     seen: BTreeSet<String>,
-    /// Slots that were dropped here, since their member was away.
+    /// Slots that were dropped because their member was unreachable.
     dropped: BTreeSet<String>,
 }
 
@@ -103,32 +101,29 @@ impl Watch {
         self.useless_since.get(name).map_or(Duration::ZERO, |since| now.saturating_sub(*since))
     }
 
-    /// For how long a slot is not used.
+    /// Returns how long a slot has been unused.
     pub fn idle(&self, name: &str, now: Awake) -> Duration {
         self.idle_since.get(name).map_or(Duration::ZERO, |since| now.saturating_sub(*since))
     }
 }
 
-/// What is to be done with the slot of a member.
+/// Action to take on a member's slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// Nothing.
     Leave,
-    /// It is made.
     Make,
-    /// It has lost its WAL, and is made anew.
+    /// Recreate a slot that has lost its WAL.
     Remake,
-    /// It is dropped.
     Drop,
-    /// It holds no dead rows back any more.
+    /// Clear its `xmin`.
     Release,
-    /// It keeps WAL from here on only.
+    /// Retain WAL only from this LSN on.
     Advance(Lsn),
 }
 
-/// What is to be done with the slot of `other`. `idle` is for how long it is not used, `useless` for
-/// how long nobody is known to stream by it or to need less; `replay` is a standby's own position,
-/// `None` on a primary. One that is made again keeps from then on: what it kept before is gone.
+/// Chooses the action for the slot of `other`. `idle` is how long the slot has been unused, and
+/// `useless` how long its member has also not been known to stream from any source. `replay` is a
+/// standby's replay LSN, or `None` on a primary. A recreated slot retains WAL only from then on.
 fn step(
     slot: Option<&Slot>,
     other: &Other,
@@ -144,15 +139,16 @@ fn step(
     if slot.active_pid.is_some() || !slot.physical {
         return Step::Leave;
     }
-    // A leader that was elected just now has heard of nobody, and of their silence for a moment
-    // only: nothing is dropped for that.
+    // A newly elected leader has no reports yet, but counts the time only from its election, so
+    // that alone drops nothing.
     let away = other.silent.max(useless);
     let away = away >= Duration::from_millis(duty.spec.slot_ttl_ms)
         || (duty.out_of_space && away > SILENT_MAX);
     if away && idle >= IDLE_MIN {
         Step::Drop
     } else if slot.wal_status.as_deref() == Some("lost") {
-        // It holds nothing back. Made anew for one that is away it would, and serve nobody.
+        // A lost slot retains nothing. Recreated for an unreachable member, it would retain WAL to
+        // no purpose.
         if present { Step::Remake } else { Step::Leave }
     } else if slot.holds_xmin && idle >= XMIN_KEPT {
         Step::Release
@@ -161,22 +157,23 @@ fn step(
     }
 }
 
-/// Where an unused slot of a standby is to be moved: `replay` is the standby's own, `None` on a
-/// primary; `theirs` is the member's that it is for.
+/// Returns the LSN to advance a standby's unused slot to. `replay` is the standby's replay LSN, or
+/// `None` on a primary. `theirs` is the LSN of the slot's member.
 pub fn target(slot: &Slot, replay: Option<Lsn>, theirs: Option<&Lsn>) -> Option<Lsn> {
     let to = replay?.min(*theirs?);
     let restart = slot.restart?;
     (is_worth_a_move(restart, to) && slot.active_pid.is_none()).then_some(to)
 }
 
-/// Whether an unused slot is to be moved.
+/// Checks whether the distance is large enough to advance a slot.
 pub fn is_worth_a_move(from: Lsn, to: Lsn) -> bool {
     to.0.saturating_sub(from.0) >= ADVANCE_BYTES_MIN
 }
 
-/// Makes, moves, releases and drops the slots of the other members. `shown` are the slots that there
-/// are; `replay` is a standby's own position, `None` on a primary. What fails is added to `problems`.
-/// Returns the names of physical slots that have our prefix but are not known to be ours. Those are left alone.
+/// Creates, advances, releases and drops the other members' slots. `shown` holds the existing
+/// slots. `replay` is a standby's replay LSN, or `None` on a primary. Failures are added to
+/// `problems`. Returns the names of physical slots that have Quorate's prefix but are not known to
+/// be its own. Those are left alone.
 pub async fn keep<S: Slots>(
     slots: &mut S,
     shown: &BTreeMap<String, Slot>,
@@ -192,7 +189,7 @@ pub async fn keep<S: Slots>(
         let step = step(shown.get(&name), other, duty, idle, useless, replay);
         match take_step(slots, &name, other, step).await {
             Ok(()) => {}
-            // Its member has just come back.
+            // The member has just reconnected.
             Err(e) if S::is_in_use(&e) => {}
             Err(e) => problems.push(format!("slot {name} is not kept: {e}")),
         }
@@ -242,7 +239,7 @@ async fn take_step<S: Slots>(
             }
             let (seen, dropped) =
                 slots.watch(|w| (!w.seen.insert(name.to_owned()), w.dropped.remove(name)));
-            // The first one of a member is nothing that happened to it.
+            // Creating a member's first slot is not worth a notice.
             if dropped {
                 let text = format!("{member} is heard of again: its slot was made again");
                 slots.note(NoticeCode::SlotMade, text);
@@ -321,7 +318,8 @@ mod tests {
         let lost = Slot { wal_status: Some("lost".into()), ..slot() };
         let holds = Slot { holds_xmin: true, ..slot() };
         let foreign = Slot { physical: false, ..slot() };
-        // slot, heard, silent, out of room, idle (all in seconds), what is done
+        // Slot, has reported, seconds since the report, out of space, seconds idle, expected
+        // action.
         let table = [
             (None, true, 1, false, 0, Step::Make),
             (None, true, 11, false, 0, Step::Leave),
@@ -329,10 +327,10 @@ mod tests {
             (Some(&unused), true, 1, false, 0, Step::Leave),
             (Some(&unused), true, 59, false, 59, Step::Leave),
             (Some(&unused), true, 60, false, 60, Step::Drop),
-            // One that streams all the while, and has just connected anew.
+            // The member streams without reporting, and has just reconnected.
             (Some(&unused), true, 60, false, 1, Step::Leave),
             (Some(&unused), false, 59, false, 59, Step::Leave),
-            // A leader that has not heard of it for so long knows enough.
+            // A leader that has had no report for this long has enough evidence.
             (Some(&unused), false, 60, false, 60, Step::Drop),
             (Some(&used), true, 60, true, 0, Step::Leave),
             (Some(&unused), true, 30, true, 30, Step::Leave),

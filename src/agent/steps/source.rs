@@ -1,7 +1,7 @@
-//! Whether another member can be followed or copied from.
+//! Checks whether another member can serve as a replication or base backup source.
 //!
-//! Owns what is asked of it, and what is made of the answers. It is asked itself, never a list: what
-//! answers as a standby, or on another timeline, is no primary to take anything from.
+//! The server itself is always queried, never a cached list. A server that answers as a standby, or
+//! on another timeline, is not accepted as the primary.
 
 use std::future::Future;
 use std::time::Duration;
@@ -17,38 +17,38 @@ use super::following::Following;
 use super::{Awake, Result};
 use crate::driver::Error;
 
-/// How long a question to the primary may take.
+/// Timeout of one query to another member.
 pub const QUESTION: Duration = Duration::from_secs(3);
-/// How long a primary is waited for before a rewind or a copy.
+/// Maximum wait for the primary before a rewind or a base backup.
 const SOURCE: Duration = Duration::from_secs(10);
 const SOURCE_POLL: Duration = Duration::from_millis(100);
 
-/// A member that asks the servers of others, and knows its own data, by one call each.
+/// Queries to the servers of other members and to the local data directory, one call each.
 pub trait Asker: Sync {
-    /// The server of another member.
+    /// Handle of another member's server.
     type Remote: Send + Sync;
 
-    /// Time on this machine.
+    /// Returns the local time.
     fn now(&self) -> Awake;
 
-    /// The server at a `host:port`. Nothing is asked yet.
+    /// Returns a handle for the server at `host:port` without connecting.
     fn remote(&self, address: &str) -> Result<Self::Remote>;
 
-    /// Where it is.
+    /// Queries the server's timeline and WAL position.
     fn place(
         &self,
         remote: &Self::Remote,
         deadline: Duration,
     ) -> impl Future<Output = Result<Place>> + Send;
 
-    /// What it follows.
+    /// Queries the server's role, epoch and streaming state.
     fn standing(
         &self,
         remote: &Self::Remote,
         deadline: Duration,
     ) -> impl Future<Output = Result<Standing>> + Send;
 
-    /// Whether it has the segment of a position.
+    /// Checks whether the server has the WAL segment that contains `lsn`.
     fn has_wal(
         &self,
         remote: &Self::Remote,
@@ -56,17 +56,19 @@ pub trait Asker: Sync {
         deadline: Duration,
     ) -> impl Future<Output = Result<bool>> + Send;
 
-    /// The system identifier that this member belongs to, once it has one.
+    /// Returns this member's system identifier, once it has one.
     fn system_id(&self) -> impl Future<Output = Result<Option<SystemId>>> + Send;
 
-    /// The size of a segment of its WAL.
+    /// Returns this member's WAL segment size.
     fn segment_bytes(&self) -> impl Future<Output = Result<u64>> + Send;
 
-    /// The newest timeline of which it has the WAL before `lsn`, where that can be told.
+    /// Returns the newest timeline for which this member has the WAL before `lsn`, if that can be
+    /// determined.
     fn newest_timeline_at(&self, lsn: Lsn)
     -> impl Future<Output = Result<Option<Timeline>>> + Send;
 
-    /// What its running standby follows; `None` where it follows nobody.
+    /// Applies the closure to the running standby's upstream state. Returns `None` if it has no
+    /// upstream.
     fn following<T>(&self, look: impl FnOnce(&mut Following) -> T) -> Option<T>;
 }
 
@@ -77,8 +79,7 @@ pub async fn check_standby(
     standby: &Upstream,
     spec: &ClusterSpec,
 ) -> Result<()> {
-    // How far the primary is, is good to know; that it does not answer here says nothing of the
-    // standby.
+    // The primary's LSN is optional: an unreachable primary does not make the standby unfit.
     let (end, primary) =
         join(check_promise(asker, duty, standby), primary_position(asker, duty)).await;
     let (end, primary) = (end?, primary.map(|(_, lsn)| lsn).unwrap_or_default());
@@ -90,8 +91,9 @@ pub async fn check_standby(
     Ok(())
 }
 
-/// Whether a standby has promised the duty's epoch and follows it: then it takes no WAL of an older
-/// one for ever, and what it has is of the duty's lineage. Returns where its WAL ends.
+/// Checks that a standby has promised the duty's epoch and streams in it. Such a standby never
+/// accepts WAL of an older epoch again, and its WAL belongs to the duty's lineage. Returns the end
+/// LSN of its WAL.
 pub async fn check_promise(
     asker: &impl Asker,
     duty: &FollowDuty,
@@ -126,8 +128,8 @@ pub async fn primary_position(asker: &impl Asker, duty: &FollowDuty) -> Result<(
     }
 }
 
-/// Waits until the primary leads its epoch, and with `checkpoint` until it has done a checkpoint in
-/// it: before that nothing can be judged by its control file.
+/// Waits until the primary writes on its epoch's timeline. With `checkpoint`, also waits for a
+/// checkpoint on that timeline, because the control file is outdated until then.
 pub async fn await_primary<RT: Runtime>(
     asker: &impl Asker,
     duty: &FollowDuty,
@@ -157,7 +159,7 @@ pub async fn await_primary<RT: Runtime>(
     }
 }
 
-/// Data of another cluster is never taken, and never replaced.
+/// Fails on a system identifier mismatch: data of another cluster is never copied or replaced.
 pub async fn check_foreign(asker: &impl Asker, found: SystemId) -> Result<()> {
     match asker.system_id().await? {
         Some(expected) if expected != found => Err(Error::Failed(format!(

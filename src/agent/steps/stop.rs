@@ -1,8 +1,8 @@
-//! Stopping a server in order, and a primary so that another member has everything.
+//! Clean shutdown of a server, and shutdown of a primary for a switchover.
 //!
-//! Owns the order: nothing is stopped before the target has confirmed a fresh record, as long as
-//! anybody can be asked; a standby that is stuck holds it up for about a second, no more. What can be
-//! slow was done before: see `ready`.
+//! If the primary accepts a connection, it is not stopped until the target has acknowledged a fresh
+//! WAL record. A stuck standby delays the shutdown by about one second at most. The potentially
+//! slow checkpoints run earlier, as a separate step.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -16,48 +16,48 @@ use tracing::{info, warn};
 use super::{Postmaster, Result, Server, timed_out};
 use crate::driver::{Asked, Error};
 
-/// How long the target may take to confirm a record before the stop.
+/// Time for the target to acknowledge a WAL record before the shutdown.
 const TARGET: Duration = Duration::from_secs(2);
-/// How long the others may take to confirm it as well.
+/// Time for the other standbys to acknowledge the same record.
 const OTHERS: Duration = Duration::from_millis(500);
-/// How long nothing may be seen to move while the server writes its last checkpoint. Measured: 70 to
-/// 650 ms in all.
+/// Maximum time without progress during the shutdown checkpoint. Measured total duration: 70 to 650
+/// ms.
 const SHUTDOWN: Duration = Duration::from_secs(5);
-/// How long that may take of a primary that hands over, whose clients wait for it: it got ready
-/// before.
+/// Limit of the shutdown checkpoint in a switchover. Clients are waiting, and the primary has run
+/// checkpoints in advance.
 const HAND_OVER: Duration = Duration::from_secs(20);
-/// How often that is looked at.
+/// Interval between checks of the checkpoint's progress.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// How long it then waits for its standbys.
+/// Time that the server may wait for its standbys after the shutdown checkpoint.
 const STANDBYS: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(2);
 
-/// Stops the running primary once `target` has everything. Returns once the postmaster has ended.
+/// Stops the running primary once `target` has all its WAL. Returns when the postmaster has exited.
 ///
 /// # Errors
-/// [`Error::NotReady`]: by `asked` it is to go on, and nothing was stopped.
+/// [`Error::NotReady`] if the switchover is no longer wanted. Nothing was stopped in that case.
 pub async fn hand_over<RT: Runtime, P: Postmaster, S: Server>(
     postmaster: &P,
     server: &mut S,
     target: &MemberName,
     asked: &Asked,
 ) -> Result<()> {
-    // Where no session can be had it is stopped without one. That waits for the standbys as well.
+    // Without a connection, skip this wait. The shutdown itself also waits for the standbys.
     if server.lets_in().await? {
         await_standbys::<RT, P, S>(postmaster, server, target).await?;
     }
     if !asked() {
-        // All this took long: the operation has ended meanwhile, and so the primary goes on.
+        // The operation ended during the wait, so the primary keeps running.
         return Err(Error::NotReady("the primary is to go on".to_owned()));
     }
-    // Our own sessions would only be ended by the stop.
+    // The shutdown would terminate the agent's sessions anyway.
     server.leave();
     postmaster.begin_stop().await?;
     info!(%target, "PostgreSQL stops in order");
     await_stop(postmaster, HAND_OVER).await
 }
 
-/// Stops whatever runs in order, within `limit`, and kills it where that does not work.
+/// Shuts the server down cleanly within `limit`, and kills it if that fails.
 pub async fn stop(postmaster: &impl Postmaster, limit: Duration) -> Result<()> {
     match postmaster.begin_stop().await {
         Ok(()) => await_stop(postmaster, limit).await,
@@ -65,8 +65,8 @@ pub async fn stop(postmaster: &impl Postmaster, limit: Duration) -> Result<()> {
     }
 }
 
-/// Waits until the target has confirmed a record of now. Standbys that do not answer are cut off: the
-/// stop would wait for them.
+/// Waits until the target has acknowledged a fresh WAL record. Disconnects unresponsive standbys,
+/// because the shutdown would wait for them.
 async fn await_standbys<RT: Runtime, P: Postmaster, S: Server>(
     postmaster: &P,
     server: &mut S,
@@ -77,7 +77,7 @@ async fn await_standbys<RT: Runtime, P: Postmaster, S: Server>(
     loop {
         let status = server.primary_status().await?;
         let behind = behind(&status, lsn);
-        // One that restarts has everything itself; the others get what they can.
+        // In a restart the member is its own target and has all WAL. Standbys are best effort.
         let itself = target == postmaster.member();
         let reached = itself
             || status
@@ -103,14 +103,14 @@ async fn await_standbys<RT: Runtime, P: Postmaster, S: Server>(
     }
 }
 
-/// The walsenders whose other side has not confirmed `lsn`.
+/// Returns the PIDs of the walsenders whose client has not flushed `lsn`.
 fn behind(status: &PrimaryStatus, lsn: Lsn) -> Vec<i32> {
     let late = status.walsenders.iter().filter(|w| w.state != "backup" && w.flush < Some(lsn));
     late.map(|w| w.pid).collect()
 }
 
-/// Waits until the postmaster has ended, which was told to. Kills the tree where it is held up, and
-/// after `limit` in any case.
+/// Waits for the postmaster to exit after a stop request. Kills the process tree if the shutdown
+/// stalls or exceeds `limit`.
 async fn await_stop(postmaster: &impl Postmaster, limit: Duration) -> Result<()> {
     let stopped = {
         let _stopping = Stopping::begin(postmaster.stopping());
@@ -126,7 +126,7 @@ async fn await_stop(postmaster: &impl Postmaster, limit: Duration) -> Result<()>
     })
 }
 
-/// Whether the postmaster has ended by itself, and not been held up.
+/// Returns `true` when the postmaster exits, or `false` if the shutdown stalls.
 async fn await_end(postmaster: &impl Postmaster, limit: Duration) -> Result<bool> {
     let clock = postmaster.clock();
     let begun = clock.now();
@@ -157,7 +157,7 @@ async fn await_end(postmaster: &impl Postmaster, limit: Duration) -> Result<bool
     }
 }
 
-/// Says that the tree is being stopped, for as long as somebody waits for that.
+/// Keeps the stopping flag set while the shutdown is awaited.
 struct Stopping<'a>(&'a AtomicBool);
 
 impl<'a> Stopping<'a> {

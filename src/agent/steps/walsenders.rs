@@ -1,7 +1,7 @@
-//! With which setting the walsenders run, as far as is known.
+//! Tracks which `synchronous_standby_names` value the walsenders run with.
 //!
-//! Owns what is remembered of it. The number of confirmations that a walsender counts with is visible
-//! nowhere, so it is only known where all that began before the setting were ended.
+//! PostgreSQL does not expose how many acknowledgments a walsender requires. The value is therefore
+//! known only after all walsenders that predate the setting have been terminated.
 
 use quorate_types::GuardId;
 
@@ -9,57 +9,58 @@ use super::barrier::Old;
 use super::{Driver, Result};
 use crate::driver::Error;
 
-/// Why who confirms commits has to be confirmed anew.
+/// Reason for reconfirming the synchronous configuration after a manual change.
 pub const NAMES_CHANGED: &str = "synchronous_standby_names was changed by hand: it is put right";
 
-/// A setting with which every walsender of a life of the guard runs.
+/// A `synchronous_standby_names` value that all walsenders under one guard process use.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Refreshed {
     pub guard: GuardId,
     pub names: String,
 }
 
-/// What is known of the walsenders of a process tree. None of it is needed for safety: what is not
-/// known is brought about again.
+/// Known walsender state of one process tree. Safety does not depend on it: if it is lost, the
+/// walsenders are restarted again.
 #[derive(Debug, Default)]
 pub struct Walsenders {
-    /// The setting for which all of them were begun anew.
+    /// The setting for which all walsenders were restarted.
     refreshed: Option<Refreshed>,
-    /// The setting for which they are being begun anew, and who began before it.
+    /// The setting for which a restart is in progress, and the walsenders that predate it.
     refreshing: Option<(Refreshed, Old)>,
-    /// Why the settings have to be confirmed again, though the primary's own view of them is right.
+    /// Reason why the settings must be confirmed again although the primary reports the right
+    /// values.
     doubted: Option<String>,
 }
 
 impl Walsenders {
-    /// Who confirms commits was changed by somebody else. Walsenders may have seen that: all are begun
-    /// anew, and a barrier follows.
+    /// Records an external change of the synchronous standbys. Walsenders may have loaded it, so
+    /// all are restarted and a barrier follows.
     pub fn doubt(&mut self, why: &str) {
         *self = Self { doubted: Some(why.to_owned()), ..Self::default() };
     }
 
-    /// The `synchronous_standby_names` that all of them run with, where that is known.
+    /// Returns the `synchronous_standby_names` that all walsenders use, if known.
     pub fn names(&self) -> Option<&str> {
         self.refreshed.as_ref().map(|r| r.names.as_str())
     }
 
-    /// Why that has to be confirmed again, if so.
+    /// Returns the reason why the setting must be confirmed again, if any.
     pub fn doubted(&self) -> Option<&str> {
         self.doubted.as_deref()
     }
 
-    /// Forgets what is known of other names.
+    /// Discards state that refers to any other `synchronous_standby_names` value.
     pub(super) fn keep_only(&mut self, names: &str) {
         self.refreshed = self.refreshed.take().filter(|r| r.names == names);
         self.refreshing = self.refreshing.take().filter(|(r, _)| r.names == names);
     }
 
-    /// Nobody is known to run with any setting any more.
+    /// Marks the setting of all walsenders as unknown.
     pub(super) fn forget(&mut self) {
         (self.refreshed, self.refreshing) = (None, None);
     }
 
-    /// All of them run with this.
+    /// Records that all walsenders use this setting.
     pub(super) fn settle(&mut self, refreshed: Refreshed) {
         *self = Self { refreshed: Some(refreshed), ..Self::default() };
     }
@@ -69,7 +70,8 @@ impl Walsenders {
     }
 }
 
-/// Who confirms commits is not put right by the way: a barrier has to follow.
+/// Fails unless all walsenders are known to use `wanted`. The synchronous configuration is never
+/// repaired as a side effect, because a barrier must follow.
 pub(super) fn still_refreshed(driver: &impl Driver, wanted: &Refreshed) -> Result<()> {
     match driver.walsenders(|known| known.run_with(wanted)) {
         true => Ok(()),
@@ -77,8 +79,8 @@ pub(super) fn still_refreshed(driver: &impl Driver, wanted: &Refreshed) -> Resul
     }
 }
 
-/// The walsenders that are being begun anew. What is known of them is kept also where that is left
-/// midway: else those that are new already would be ended once more.
+/// A walsender restart in progress. Its state is saved on drop, so that an interrupted restart does
+/// not terminate the new walsenders again.
 pub(super) struct Refreshing<'a, D: Driver> {
     driver: &'a D,
     refreshed: Refreshed,

@@ -1,5 +1,5 @@
-//! Data of a server that was not ours: it is looked at until the operator has it adopted, and made
-//! ready then.
+//! Adoption of an existing data directory: inspects it until the operator adopts the cluster, then
+//! prepares it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,12 +20,11 @@ use super::course::new_life;
 use super::{BACKOFF_MAX, Pause, QUICK, SLOW, TICK, Worker};
 use crate::driver::{Database, Error};
 
-/// How often the data is looked at.
 const LOOK: Duration = Duration::from_secs(1);
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    /// Nothing is done to a data directory that somebody else's server runs on, and it is said. That
-    /// server is not killed.
+    /// Raises an alarm and waits while a server that Quorate did not start runs on the data
+    /// directory. That server is not killed, and the directory is not modified.
     pub(super) async fn look_for_stranger(&mut self) -> Option<Pause> {
         if self.shared.lock().process != Process::Down {
             return None;
@@ -37,7 +36,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             Ok(found) => found,
             Err(error) => return Some(self.after(Err(error))),
         };
-        // That which lets its data follow another data centre is known: the data is looked at by `look_at_adoptable`.
+        // The server of a standby cluster is expected here. `look_at_adoptable` inspects its data.
         let cluster = &self.shared.member.cluster;
         let awaits = |s: &Arc<ClusterState>| s.phase == Phase::AwaitingMembers;
         let follows = self.shared.member.follow
@@ -54,8 +53,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         pid.map(|_| Pause::For(LOOK))
     }
 
-    /// While another data centre leads the cluster, the data that is here is made and kept by the process for backups.
-    /// It is told how that goes; once it can be adopted it is looked at like any other.
+    /// Reports the replication problems of a standby cluster, whose data the backup process creates
+    /// and maintains. Once the data is present, it is inspected like any adoptable data.
     pub(super) async fn let_follow(&mut self, state: &ClusterState) -> Option<Pause> {
         const CONCERN: &str = "follow";
         if !self.shared.member.follow || state.phase != Phase::AwaitingMembers {
@@ -67,7 +66,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let problems = said.unwrap_or_else(|error| vec![error.to_string()]);
         let problem = (!problems.is_empty()).then(|| problems.join("; "));
         self.shared.problem(CONCERN, problem);
-        // A restore that is under way has no control file.
+        // A restore in progress has no control file.
         match self.bounded("looking at the data", QUICK, database.inspect()).await {
             Ok(Data::Present { .. }) => None,
             _ => {
@@ -77,7 +76,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// Looks at data that waits for its adoption.
+    /// Inspects data that awaits adoption.
     pub(super) async fn look_at_adoptable(&mut self, state: &ClusterState) -> Option<Pause> {
         let waits = state.phase == Phase::AwaitingMembers
             && state.members.contains_key(&self.shared.member.name);
@@ -117,9 +116,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Some(Pause::For(LOOK))
     }
 
-    /// Begins anew in a cluster whose data was adopted, before anything else is done in it: what was
-    /// promised and held before is of another life, whose epochs have the same numbers. The data that
-    /// is here follows only where it is a part of what was adopted; else it is copied anew.
+    /// Resets the member for an adopted cluster before any other action. Earlier promises and held
+    /// epochs belong to another incarnation, which uses the same epoch numbers. Local data is
+    /// reused only if it is a prefix of the adopted WAL; otherwise it is re-cloned.
     pub(super) async fn enter_life(&mut self, state: &ClusterState) -> Option<Pause> {
         let adopted = {
             let inner = self.shared.lock();
@@ -139,7 +138,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             Data::Unknown => return Err(Error::Failed("the data cannot be read".to_owned())),
             Data::Empty | Data::Incomplete => None,
         };
-        // Of another cluster it is left as it is, and said.
+        // Data of another cluster is left unchanged and reported.
         if self.shared.member.adopt && system_id == Some(adopted.system_id) {
             let work = database.keep_configuration();
             self.bounded("keeping the configuration aside", QUICK, work).await?;
@@ -154,8 +153,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let mark = match (mark, system_id) {
             (Some(mark), _) => mark,
             (None, None) => DataMark::Intact,
-            // Our users come to it with the log of the first epoch, so it can only be started as a
-            // follower of that; and like a copy it counts nowhere before it has caught up.
+            // Quorate's roles arrive with the WAL of the first epoch, so this data can only start
+            // as a standby of that epoch. Like a copy, it counts in no quorum until it has caught
+            // up.
             (None, Some(_)) if self.shared.member.adopt && self.is_part_of(adopted).await? => {
                 DataMark::Copied { source: first, until: None }
             }
@@ -174,7 +174,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Ok(())
     }
 
-    /// From here on nothing but Quorate starts a server on the data directory.
+    /// Disables other ways of starting a server on the data directory.
     async fn turn_off_starters(&mut self) -> Result<(), Error> {
         let work = self.shared.database.turn_off_starters();
         let done = self.bounded("turning off what would start the server", SLOW, work).await?;
@@ -184,7 +184,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Ok(())
     }
 
-    /// Whether the standby's data that is here is a part of the log that was adopted.
+    /// Checks whether the local standby's WAL is a prefix of the adopted WAL.
     async fn is_part_of(&mut self, adopted: &Adopted) -> Result<bool, Error> {
         let database = self.shared.database.clone();
         let own = self.bounded("looking at the data", QUICK, database.adoptable()).await?;
@@ -195,7 +195,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Ok(!self.bounded("looking at the WAL", SLOW, work).await?)
     }
 
-    /// Whether it was taken over before a restart, by the record and by what is there.
+    /// Checks, from the record and the data directory, whether the data was adopted before an agent
+    /// restart.
     async fn has_taken(&self, state: &ClusterState) -> bool {
         let Some(adopted) = &state.adopted else { return false };
         if !self.shared.lock().record.has_taken(adopted) {
@@ -217,7 +218,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                        or remove the cluster";
             return Err(Error::Failed(why.to_owned()));
         }
-        // Nothing is changed for data that is not taken over all the same.
+        // Check first, so that nothing is changed for data that would be refused.
         let database = self.shared.database.clone();
         let found = self.bounded("looking at the data", QUICK, database.adoptable()).await?;
         if let Some(why) = found.refusal(system_id, epoch) {
@@ -227,7 +228,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let work = database.adopt(system_id, epoch);
         self.bounded("taking over the data", SLOW.saturating_mul(6), work).await?;
         self.begin_anew(Some(system_id), |r| {
-            // Nobody led this timeline under this control plane, and all of it is here.
+            // This timeline had no primary under this control plane, and all its WAL is here.
             (r.held, r.ended, r.life) = (base, base, life);
         })
         .await

@@ -1,4 +1,4 @@
-//! What is known of the operator's archive, among the members.
+//! Shares the progress of WAL archiving (`archive_command`) among the members.
 
 use quorate_agent_rpc::Transport;
 use quorate_domain::state::ClusterState;
@@ -10,14 +10,15 @@ use crate::driver::Database;
 use crate::poll::Snapshot;
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    /// Has the archive looked after. `primary` is whether PostgreSQL runs as one.
+    /// Runs archive maintenance. `primary` tells whether PostgreSQL runs as a primary.
     pub(super) async fn keep_archive(
         &self,
         state: &ClusterState,
         snapshot: &Snapshot,
         primary: bool,
     ) {
-        // Not before it is agreed that the epoch is led: what is handed over must be true for good.
+        // Wait until the epoch is committed as active: WAL that is handed to the archiver must be
+        // final.
         let leads = primary && state.active_primary() == Some(&self.shared.member.name);
         if primary && !leads {
             return;

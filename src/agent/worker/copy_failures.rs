@@ -50,7 +50,7 @@ impl CopyFailures {
         failures.attempts += 1;
         if words(&failures.error) == words(error) || failures.attempts >= ATTEMPTS_MAX {
             let backoff = RETRY_BACKOFF_MIN.saturating_mul(1 << failures.repeats.min(8));
-            // A long attempt has loaded the source for long.
+            // A long attempt has put load on the source, so wait longer.
             let rest = took.saturating_mul(4).min(LONG_ATTEMPT_BACKOFF_MAX);
             failures.retry_at = now.plus(backoff.min(RETRY_BACKOFF_MAX).max(rest));
             failures.repeats += 1;
@@ -58,7 +58,7 @@ impl CopyFailures {
         (failures.error, failures.failed_at) = (error.to_owned(), now);
     }
 
-    /// Whether `source` has failed twice in the same way.
+    /// Checks whether `source` has failed twice with the same error, or too often.
     pub(super) fn is_persistent(&self, source: &MemberName) -> bool {
         self.sources.get(source).is_some_and(|failures| failures.repeats > 0)
     }
@@ -75,7 +75,7 @@ impl CopyFailures {
             .unwrap_or_default()
     }
 
-    /// The error of each source that fails persistently; `None` if none does.
+    /// Returns the error of each source that fails persistently, or `None` if none does.
     pub(super) fn summary(&self) -> Option<String> {
         let persistent = self.sources.iter().filter(|(_, failures)| failures.repeats > 0);
         let errors: Vec<_> = persistent

@@ -1,6 +1,7 @@
-//! What comes before anything that is asked of a member.
+//! Conditions that take precedence over a member's desired state.
 //!
-//! Owns the one list of these conditions: a step goes by it, and work that is under way is left for it.
+//! This is the only list of them. Each step checks it, and it also decides whether work in progress
+//! is interrupted.
 
 use quorate_domain::adoption::Adopted;
 use quorate_domain::desired::{Desired, bound_elsewhere, desired_on};
@@ -15,24 +16,25 @@ use crate::driver::Database;
 use crate::poll::Snapshot;
 use crate::shared::Shared;
 
-/// The way that a member goes.
-// One is made for each step, and none is kept.
+/// Outcome of the precondition checks.
+// One value is created per step and none is stored.
 #[allow(clippy::large_enum_variant)]
 pub(super) enum Course<'a> {
-    /// Its data is not to be trusted, and this is why.
+    /// The data cannot be trusted, for the given reason.
     Distrusted(String),
-    /// Nothing is known that it obeys: what runs goes on, as long as its lease.
+    /// No state of the accepted generation is available. The server keeps running while its lease
+    /// lasts.
     Blind,
-    /// It is no member, and this is why: it stops.
+    /// The member is not in the cluster, for the given reason, and must stop.
     Leave(String),
-    /// What runs is of an older life of the cluster: it stops, and begins anew.
+    /// The running server belongs to an older cluster incarnation. It must stop and be reset.
     BeginAnew,
-    /// This is asked of it.
+    /// All checks passed: reconcile toward this desired state.
     Asked(&'a ClusterState, Desired),
 }
 
 impl<D: Database, C: Clock> Shared<D, C> {
-    /// The first of these conditions that holds, by the newest state.
+    /// Returns the first condition that holds in `snapshot`.
     pub(super) fn course<'a>(&self, snapshot: &'a Snapshot) -> Course<'a> {
         let (name, cluster, node) = (&self.member.name, &self.member.cluster, &self.options.node);
         let inner = self.lock();
@@ -69,7 +71,7 @@ impl<D: Database, C: Clock> Shared<D, C> {
     }
 }
 
-/// The life of the cluster that the member has yet to begin, if so.
+/// Returns the cluster incarnation that the member has yet to enter, if any.
 pub(super) fn new_life<'a>(
     state: &'a ClusterState,
     member: &MemberName,

@@ -1,4 +1,4 @@
-//! No room on a disk: what it holds back.
+//! Disk space checks before a rewind or a base backup.
 
 use quorate_agent_rpc::Transport;
 use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
@@ -13,7 +13,8 @@ use crate::driver::{CopySpace, Database, Error};
 const MIB: u64 = 1 << 20;
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    /// A rewind that runs out of room leaves a directory that only a copy can replace.
+    /// Checks the space for a rewind. A rewind that runs out of space leaves a directory that must
+    /// be re-cloned.
     pub(super) fn disk_space_for_rewind(&self) -> Result<(), Error> {
         let disks = self.shared.lock().disks;
         if disks.have_space_for_rewind() {
@@ -35,10 +36,11 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Err(Error::Failed(text))
     }
 
-    /// Before anything of the old data is touched.
+    /// Checks the space for a base backup, before the old data is modified.
     pub(super) async fn disk_space_for_copy(&self, duty: &FollowDuty) -> Result<(), Error> {
         let work = self.shared.database.space_for_copy(duty);
-        // Never left: what it removes is told, and nothing is removed while something else is done.
+        // Not interruptible: every removal must be reported, and none may overlap with another
+        // action.
         let CopySpace { needed_bytes, free_bytes, path, removed } =
             self.bounded("looking for room for a copy", SLOW, work).await?;
         for path in removed {

@@ -1,4 +1,4 @@
-//! A worker by itself: member `a`, on a node that reaches nobody.
+//! Test fixture: a standalone worker for member `a`, on a node that cannot reach any other.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::poll::Known;
 use crate::shared::Shared;
 use crate::{Member, Options};
 
-/// What a database of tests answers to those who watch over it: nothing.
+/// Implements the health probes of a test database as stubs that report nothing.
 macro_rules! unwatched {
     () => {
         async fn ask(
@@ -43,7 +43,7 @@ pub(super) use unwatched;
 
 pub(super) type OneWorker<D> = Worker<BootRuntime, Nobody, D, BootClock>;
 
-/// The worker, and what moves it.
+/// A worker and the handles that drive it.
 pub(super) struct Surroundings<D: Database> {
     pub(super) shared: Arc<Shared<D, BootClock>>,
     pub(super) known: Known,
@@ -51,7 +51,7 @@ pub(super) struct Surroundings<D: Database> {
     pub(super) worker: OneWorker<D>,
 }
 
-/// Makes it, as the member is registered in `state`.
+/// Creates a worker for the member as it is registered in `state`.
 pub(super) fn surround<D: Database>(state: &ClusterState, database: Arc<D>) -> Surroundings<D> {
     let member = Member {
         cluster: cluster(),

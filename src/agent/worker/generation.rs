@@ -1,4 +1,4 @@
-//! Which generation of the control plane the member obeys.
+//! Tracks the control plane generation that the member accepts.
 
 use quorate_agent_rpc::Transport;
 use quorate_domain::alarm::NoticeCode;
@@ -11,8 +11,8 @@ use super::Worker;
 use crate::driver::Database;
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    /// Whether a state of this generation is obeyed. One that is higher than any before is on disk
-    /// before anything of it is done, and nothing of a lower one is ever done again.
+    /// Checks whether state of this generation is accepted. A higher generation is persisted before
+    /// it is acted on, and lower generations are ignored from then on.
     pub(super) async fn obeys(&mut self, generation: Generation) -> bool {
         let obeyed = self.shared.lock().record.generation;
         if generation < obeyed {

@@ -1,4 +1,4 @@
-//! The hook that a promotion waits for, and the record of the one after a bootstrap.
+//! Runs the pre-promotion hook and records the completion of the post-bootstrap hook.
 
 use quorate_agent_rpc::Transport;
 use quorate_domain::alarm::NoticeCode;
@@ -12,19 +12,17 @@ use super::{DECLINED_MAX, DECLINED_MIN, Worker};
 use crate::driver::{Database, Error};
 use crate::hooks::{BEFORE_PROMOTION_MAX, Call, Hook};
 
-/// What becomes of a promotion after its hook.
+/// Effect of the pre-promotion hook on the promotion.
 pub(super) enum Verdict {
-    /// It goes on.
     GoOn,
-    /// Something has changed meanwhile: look again.
+    /// The state changed while the hook ran.
     LookAgain,
-    /// It is given up.
     GiveUp(String),
 }
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    /// Runs the hook before a promotion, once in an epoch. It is left, and killed, as soon as the
-    /// epoch is closed, the process tree ends, the lease runs out, or the member is to stop.
+    /// Runs the pre-promotion hook, once per epoch. The hook is killed as soon as the epoch is
+    /// closed, the process tree exits, the lease expires, or the member must stop.
     pub(super) async fn before_promotion(&mut self, epoch: Epoch) -> Verdict {
         let hooks = self.shared.database.hooks();
         if self.shared.lock().past.hooked == Some(epoch) || !hooks.has(Hook::BeforePromotion) {
@@ -53,7 +51,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// Accepts no epoch for a while: one that declines each at once would use them up without a pause.
+    /// Refuses epochs for a while. A hook that declines immediately would otherwise use up epochs
+    /// in a tight loop.
     pub(super) fn hold_back(&mut self) {
         let wait = DECLINED_MIN.saturating_mul(1 << self.declined.min(8)).min(DECLINED_MAX);
         self.declined = self.declined.saturating_add(1);
@@ -69,7 +68,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.promotion_failed = !succeeded;
     }
 
-    /// Remembers that the hook after the bootstrap has run, or that it never will.
+    /// Persists that the post-bootstrap hook has run or will never run.
     pub(super) async fn record_bootstrap_hook(&self) -> Result<(), Error> {
         let (due, done, follows) = {
             let inner = self.shared.lock();
@@ -81,7 +80,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
         self.record(|r| r.bootstrap_hook = false).await?;
         if !done {
-            // Years later it would be a surprise.
+            // Running it on a promotion years later would surprise the operator.
             let text = "hook after_bootstrap does not run: another member is the first primary";
             self.shared.notice(NoticeCode::HookFailed, text);
         }

@@ -1,10 +1,9 @@
-//! Work that the worker leaves as soon as something else has to be done.
+//! Cancellation of the worker's current work when another action takes priority.
 //!
-//! Owns when that is: the agent stops, the process tree has ended, or what is desired, the lease or
-//! PostgreSQL's health ask for another action than the one that is under way. Work that is left is
-//! dropped where it waits, with the connection that it used, and asked for again by the next step
-//! where it still has to be done: it must be of the kind that can be begun anew. What is written to
-//! the member's record, what stops PostgreSQL and what makes it a primary is never left.
+//! Work is interrupted when the agent stops, the process tree exits, or the desired state, the
+//! lease or PostgreSQL's health requires a different action. Its future is dropped together with
+//! its connection, and the next step repeats it if it is still needed, so it must be safe to retry.
+//! Writes of the member record, shutdowns and promotions are never interrupted.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -25,17 +24,17 @@ use crate::driver::{Database, Error, Tree};
 use crate::poll::Snapshot;
 use crate::shared::Shared;
 
-/// Follows what can overtake the action that is under way. It has its own view of what was seen, so
-/// that the worker's own is left to the worker.
+/// Watches for events that supersede the current action. It has its own receivers, so that it does
+/// not mark the worker's updates as seen.
 struct Interrupt<D: Database, C: Clock> {
     shared: Arc<Shared<D, C>>,
     news: watch::Receiver<Arc<Snapshot>>,
     tree: watch::Receiver<Tree>,
     stop: watch::Receiver<bool>,
     doing: Option<Action>,
-    /// How the standby streams, where that is known.
+    /// The standby's streaming configuration, if known.
     stream: Option<Stream>,
-    /// Whether the worker was woken meanwhile: that is passed on to it.
+    /// Whether a wakeup for the worker was consumed. It is forwarded on drop.
     woken: bool,
 }
 
@@ -48,7 +47,7 @@ impl<D: Database, C: Clock> Drop for Interrupt<D, C> {
 }
 
 impl<D: Database, C: Clock> Interrupt<D, C> {
-    /// Whether the next step would do something else.
+    /// Checks whether the next step would choose a different action.
     fn is_overtaken(&mut self, now: BootTime) -> bool {
         if *self.stop.borrow_and_update() {
             return true;
@@ -65,7 +64,8 @@ impl<D: Database, C: Clock> Interrupt<D, C> {
             return true;
         }
         if let Action::Follow(duty) = doing {
-            // It is called sealed until it follows, so that what would come next says nothing.
+            // The member counts as sealed until it follows, so the next action is not a valid
+            // comparison.
             let same = |now: &FollowDuty| now.epoch == duty.epoch && now.address == duty.address;
             return !matches!(&wanted, Desired::Follow(now) if same(now));
         }
@@ -77,7 +77,7 @@ impl<D: Database, C: Clock> Interrupt<D, C> {
         let next = reconcile(&shared.member.name, &wanted, &shared.local(), now);
         match (&next, doing) {
             (Action::Nothing { .. }, Action::Nothing { .. }) => false,
-            // Whatever it is to be promoted with.
+            // The synchronous configuration of the promotion does not matter.
             (Action::Promote { epoch, .. }, Action::Promote { epoch: begun, .. }) => epoch != begun,
             _ => next != *doing,
         }
@@ -120,8 +120,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// Does `work` for the action that is under way, not longer than `limit`, and leaves it where
-    /// something else has to be done: [`Error::NotReady`]. It is not begun where that is so already.
+    /// Runs `work` for the current action with the timeout `limit`. Cancels it with
+    /// [`Error::NotReady`] when the action is superseded, and does not start it if that is already
+    /// the case.
     pub(super) async fn interruptible<V: Send>(
         &self,
         what: &str,
@@ -144,8 +145,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         .await
     }
 
-    /// Does `work` that belongs to no action, and leaves it where the agent stops or the process
-    /// tree has ended: `None`.
+    /// Runs `work` that belongs to no action. Cancels it and returns `None` when the agent stops or
+    /// the process tree exits.
     pub(super) async fn unless_ended<V: Send>(
         &self,
         work: impl Future<Output = V> + Send,
@@ -161,7 +162,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         .await
     }
 
-    /// Whether the next step would do something else than what is under way.
+    /// Checks whether the next step would choose a different action than the current one.
     pub(super) fn is_overtaken(&self) -> bool {
         self.interrupt(self.doing.clone()).is_overtaken(self.shared.clock.now())
     }

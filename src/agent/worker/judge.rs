@@ -1,4 +1,5 @@
-//! Ends of PostgreSQL by itself: what it gave up with, how often, and whether its data is at fault.
+//! Crash accounting: why and how often PostgreSQL exited unexpectedly, and whether its data is the
+//! cause.
 
 use std::time::Duration;
 
@@ -14,33 +15,33 @@ use tracing::{debug, error, warn};
 use super::{QUICK, STARTUP_DEATHS_MAX, STARTUP_TROUBLE, Worker};
 use crate::driver::Database;
 
-/// How long a server has to run until its ends count from the beginning.
+/// Uptime after which the crash count is reset.
 const STEADY: Duration = Duration::from_secs(30);
-/// What is wrong with a server that ends, among the member's problems.
+/// Key of the crash entry in the member's problems.
 const CONCERN: &str = "end";
 
-/// Ends of the member's PostgreSQL by itself.
+/// Unexpected exits of the member's PostgreSQL.
 #[derive(Debug, Default)]
 pub(super) struct Ends {
-    /// How it ended, until somebody has looked why.
+    /// Exit status of the last crash, until it is diagnosed.
     pub(super) how: Option<String>,
-    /// How often it has ended, each time soon after its start.
+    /// Number of consecutive crashes, each soon after a start.
     pub(super) in_a_row: u32,
-    /// How often in a row it ended without room on its disks.
+    /// Number of consecutive crashes with a full disk.
     pub(super) starved: u32,
-    /// Since when it runs as it should.
+    /// Time since which the server has been running normally.
     steady_since: Option<BootTime>,
 }
 
 impl Ends {
-    /// Notes an end. That of a primary is a failover, whose number is bounded elsewhere.
+    /// Records a crash. A primary's crash causes a failover, and failovers are limited elsewhere.
     pub(super) fn note(&mut self, how: String, of_primary: bool) {
         self.in_a_row = if of_primary { 1 } else { self.in_a_row.saturating_add(1) };
         (self.how, self.steady_since) = (Some(how), None);
     }
 
-    /// Whether the history is to be told of this one: of the first, the tenth, the hundredth. It is
-    /// short, and what led there matters more.
+    /// Checks whether this crash goes into the event history: the 1st, 10th, 100th and so on. The
+    /// history is short, and the events that led to the crash matter more.
     fn is_told(&self) -> bool {
         self.in_a_row.checked_ilog10().is_some_and(|digits| 10u32.pow(digits) == self.in_a_row)
     }
@@ -58,8 +59,9 @@ impl Ends {
 }
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    /// Looks why PostgreSQL has ended by itself, once nothing of it is left. Data is given up only
-    /// where it is proven to be at fault, and never for want of room: a copy would need even more.
+    /// Diagnoses an unexpected exit once the process tree is gone. Data is discarded only if it is
+    /// proven to be the cause, and never for lack of space, because a new copy would need even
+    /// more.
     pub(super) async fn judge_end(&mut self) {
         let Some(how) = self.ends.how.take() else {
             self.ends.starved = 0;
@@ -97,7 +99,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             return;
         }
         self.ends.starved = 0;
-        // A machine in trouble for a moment is no reason to give data up.
+        // A brief host problem is no reason to discard data.
         let gives_up = {
             let symptoms = &self.shared.lock().symptoms;
             let long = now.since(symptoms.dying_since) >= STARTUP_TROUBLE;
@@ -115,7 +117,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// Forgets ends once the server runs as it should: a single one at once, several after a time.
+    /// Resets the crash count when the server runs normally: immediately after one crash, after a
+    /// delay following several.
     pub(super) fn notice_steady(&mut self) {
         if self.ends.in_a_row == 0 {
             return;
@@ -159,7 +162,7 @@ mod tests {
         assert_eq!(told.len(), 3, "{told:?}");
         assert_eq!(told[0], "exit code 1: no directory");
         assert!(told[2].starts_with("100 times in a row"), "{told:?}");
-        // A failover each time is news each time.
+        // Every crash of a primary is a failover and is reported.
         for _ in 0..3 {
             ends.note("exit code 2".to_owned(), true);
             assert!(ends.is_told());

@@ -1,4 +1,4 @@
-//! The way to being primary, and what a primary does.
+//! Actions of a primary: accepting an epoch, promotion, the barrier and opening for writes.
 
 use quorate_agent_rpc::Transport;
 use quorate_domain::observation::Confirmed;
@@ -18,9 +18,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.record(|r| {
             r.hold(epoch);
             r.promised = r.promised.max(epoch);
-            // Where it was not, the operator's word has given it the epoch: it is what there is now.
+            // If the data was not intact, the operator forced this grant, so it is authoritative
+            // now.
             (r.data, r.offered) = (DataMark::Intact, false);
-            // What was there before it stays aside.
+            // The data that it displaced stays set aside.
             r.displaced = None;
         })
         .await?;
@@ -36,7 +37,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         });
         let role = RunRole::Primary { epoch, promoted: None, writes_open: false };
         if let Err(error) = self.remember(role).await {
-            // What is not remembered could not be taken over: it is no primary yet.
+            // Without a persisted run state a restarted agent could not reattach, so do not become
+            // primary yet.
             self.shared.update(|inner| {
                 let promise = inner.record.promised;
                 inner.process = Process::Sealed { promise, position: None };
@@ -54,7 +56,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         sync: &SyncConfig,
         state: &ClusterState,
     ) -> Result<(), Error> {
-        // Again, right before the act: time may have passed.
+        // Check the lease again right before promoting, because time may have passed.
         let leased = self.shared.lock().life.lease;
         if !leased.is_some_and(|l| l.may_write(epoch, self.shared.clock.now())) {
             return Err(Error::Failed("the lease ran out before the promotion".to_owned()));
@@ -92,7 +94,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Ok(())
     }
 
-    /// Opens for writes with `sync`, which a barrier has confirmed.
+    /// Enables writes with the configuration `sync`, which a barrier has confirmed.
     pub(super) async fn open_writes(
         &mut self,
         epoch: Epoch,
@@ -106,7 +108,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let work = self.shared.database.open_writes(epoch, sync, &state.spec);
         match self.interruptible("opening for writes", QUICK, work).await {
             Err(Error::Unconfirmed(why)) => {
-                // Whatever was believed of it here: the barrier comes first, and then this again.
+                // The recorded confirmation is stale. Repeat the barrier, then retry.
                 self.shared.update(|inner| {
                     if let Process::Primary { confirmed, .. } = &mut inner.process {
                         *confirmed = None;

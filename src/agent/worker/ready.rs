@@ -1,4 +1,5 @@
-//! A primary that is to leave its role in order gets ready for that, and leads on meanwhile.
+//! Prepares a primary for a clean shutdown while it keeps serving: checkpoints and draining of
+//! proxy clients.
 
 use std::time::Duration;
 
@@ -15,20 +16,21 @@ use super::{NOT_READY, Pause, QUICK, Worker};
 use crate::driver::{Database, Error, Unready};
 use crate::poll::Snapshot;
 
-/// How long a primary that is to end gets ready for that.
+/// Maximum time for the checkpoints before a primary's shutdown.
 const READY: Duration = Duration::from_secs(15);
-/// How long the leader may keep an answer about proxies, and how long it may take in all.
+/// Long-poll time of a drain request at the leader, and the total timeout of the request.
 const DRAIN_WAIT_MS: u64 = 200;
 const DRAIN_ANSWER: Duration = Duration::from_secs(1);
-/// For so long nobody may answer that. Then the primary stops without knowing.
+/// Time without any reply to drain requests after which the primary stops anyway.
 const DRAIN_SILENCE: Duration = Duration::from_secs(2);
-/// How long a new leader may take to hear of proxies that the one before it knew.
+/// Time that a new leader needs to learn of the proxies that its predecessor knew.
 const DRAIN_RELEARN: Duration = Duration::from_secs(2);
-/// After so long the checkpoint that was written before is of little use.
+/// Drain duration after which the earlier checkpoint is of little use.
 const DRAIN_LONG: Duration = Duration::from_secs(3);
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    /// Waits for a moment until PostgreSQL can be stopped soon; `None` once it can.
+    /// Waits briefly for the pre-shutdown checkpoints. Returns `None` once PostgreSQL can be
+    /// stopped quickly.
     pub(super) async fn await_ready(
         &mut self,
         state: &ClusterState,
@@ -37,7 +39,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         if let Action::OpenWrites { epoch, sync } = self.until_handover(state)
             && let Err(error) = self.open_writes(epoch, &sync, state).await
         {
-            // It may be why another is to lead.
+            // This failure may be the reason for the switchover.
             tracing::debug!(%error, "it is not open for writes, and gets ready to stop all the same");
         }
         match self
@@ -54,31 +56,33 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 return Some(self.after(Err(error)));
             }
         }
-        // Commits must not wait for that: who confirms them can change.
+        // The synchronous standbys can change meanwhile, and commits must not wait for the
+        // checkpoints.
         match self.until_handover(state) {
             Action::ConfirmSync { syncs } => {
                 if let Err(error) = self.confirm_sync(syncs, state).await {
                     tracing::debug!(%error, "the configuration is not confirmed yet");
                 }
             }
-            // The next step looks again, and soon.
+            // The next step follows soon, so the delay is ignored.
             _ => _ = self.upkeep(state, snapshot).await,
         }
         Some(Pause::For(NOT_READY))
     }
 
-    /// Waits until clients of proxies have nothing open here, or have had their time. The lease is renewed by
-    /// another task meanwhile.
+    /// Waits until proxy clients have no open transactions on this server, or their drain time has
+    /// expired. Another task renews the lease meanwhile.
     ///
     /// # Errors
-    /// Something else has to be done first.
+    /// Fails if another action supersedes the wait.
     pub(super) async fn await_proxies(&mut self, epoch: Epoch) -> Result<(), Error> {
         let begun = self.shared.clock.now();
         let waited = self.drain(epoch, begun).await;
         self.note_unready(None);
         waited?;
         if self.shared.clock.now().since(begun) > DRAIN_LONG {
-            // Others have written meanwhile. Whatever comes of it, the stop follows.
+            // Clients have written since the last checkpoint. The shutdown follows regardless of
+            // the result.
             let work = self.shared.database.get_ready();
             let _ = self.interruptible("getting ready to stop", QUICK, work).await;
         }
@@ -88,10 +92,12 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     async fn drain(&mut self, epoch: Epoch, begun: BootTime) -> Result<(), Error> {
         let (clock, cluster) = (self.shared.clock.clone(), self.shared.member.cluster.clone());
         let mut request = DrainRequest { cluster, epoch, waited_ms: 0, wait_ms: DRAIN_WAIT_MS };
-        // Whether proxies were named; since when nobody answers; when the leader may have changed since.
+        // Whether a reply listed proxies, since when requests fail, and when the leader may have
+        // changed.
         let (mut named, mut failing, mut changed) = (false, None, None);
         while clock.now().since(begun) < self.shared.options.notice {
-            // The commits that are waited for must not wait for this: who confirms them can change.
+            // The synchronous standbys can change meanwhile, and the commits being drained must not
+            // block on that.
             if let Some(state) = self.shared.state()
                 && let Action::ConfirmSync { syncs } = self.until_handover(&state)
                 && let Err(error) = self.confirm_sync(syncs, &state).await
@@ -112,9 +118,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                     self.note_unready(Some(Unready { what, moves: true }));
                     continue;
                 }
-                // Also where one was named since: another may not have found the new leader yet.
+                // Keep waiting even if a proxy was listed since: another may not have found the new
+                // leader yet.
                 Ok(_) if changed.is_some_and(|at| now.since(at) < DRAIN_RELEARN) => failing = None,
-                // The second is a version that knows no proxies.
+                // A refusal comes from an older version without proxy support.
                 Ok(_) | Err(Failure::Transport { error: TransportError::Refused(_), .. }) => break,
                 Err(_) if now.since(*failing.get_or_insert(now)) >= DRAIN_SILENCE => break,
                 Err(_) => changed = named.then_some(now),
@@ -130,8 +137,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         until_handover(name, &wanted, &self.shared.local(), self.shared.clock.now())
     }
 
-    /// Gets PostgreSQL ready to be stopped while it serves its clients still, for as long as that gets
-    /// on and the bound allows. It is stopped all the same.
+    /// Runs pre-shutdown checkpoints while PostgreSQL still serves clients, as long as they make
+    /// progress and the timeout allows. The shutdown follows in any case.
     pub(super) async fn get_ready_to_end(&self) {
         let database = self.shared.database.clone();
         let work = async {
@@ -142,7 +149,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// Says what a stop waits for. How long it may take is counted from when that is over.
+    /// Reports what the shutdown is waiting for. The shutdown's time limit starts after that wait.
     pub(super) fn note_unready(&self, unready: Option<Unready>) {
         let moves = unready.as_ref().is_some_and(|unready| unready.moves);
         let changed = {

@@ -1,4 +1,4 @@
-//! The beginning: the record is read, and the agent attaches again to what runs.
+//! Worker startup: loads the member record and reattaches to a running server.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::driver::{Database, Emptiness, Error, RunRole};
 use crate::life::Life;
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    /// Reads the record, and attaches to what runs.
+    /// Loads the record and reattaches, retrying until that succeeds or the agent stops.
     pub(super) async fn begin(&mut self) {
         // At least one attempt: a server that is not reattached cannot be shut down cleanly.
         loop {
@@ -46,10 +46,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             Some(record) => record,
             None => {
                 let mut record = fresh();
-                // What cannot be looked at is not absent.
+                // A directory that cannot be inspected does not count as empty.
                 if !matches!(database.inspect().await, Ok(Data::Empty)) {
-                    // Data without a record: what was promised of it, or done to it, is not known,
-                    // so it counts in no quorum until it has caught up with a primary.
+                    // Data without a record has unknown promises and history, so it counts in no
+                    // quorum until it has caught up with a primary.
                     record.data = DataMark::Copied { source: Epoch(0), until: None };
                 }
                 record
@@ -69,36 +69,36 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let known_run = attached.as_ref().is_some_and(|a| {
             a.run.as_ref().is_some_and(|run| match run.role {
                 RunRole::Primary { epoch, .. } => record.ended < epoch && record.held == epoch,
-                // Whoever promoted it, nobody may go on with it.
+                // A server that was promoted externally must not keep running.
                 _ => record.data != DataMark::Foreign,
             })
         });
         if attached.is_some() && !known_run {
-            // What it was is not remembered, or it must not run: it ends.
+            // The server's role was not persisted, or it must not run. Terminate it.
             warn!(member = %member.name, "a process tree that is not known is ended");
             database.kill().await?;
             emptiness = database.prove_empty().await?;
             attached = None;
         }
         if attached.is_none() && (record.held > record.ended || record.running.is_some()) {
-            // The tree that ran last is gone, by proof: what it held is over.
+            // The previous process tree is gone, so the epoch that it held has ended.
             record.ended = record.ended.max(record.held);
             record.note_ended(emptiness == Emptiness::Proven);
             database.save_record(&record).await?;
         }
-        // A running primary needs its renewals now: its directory is not looked at first.
+        // A running primary needs lease renewals immediately, so skip the data directory check.
         let sight = match (&attached, record.system_id) {
             (Some(_), Some(system_id)) => Sight::of(Data::Present { system_id }),
             _ => self.see(&record).await,
         };
         let data = sight.data.clone();
-        // It is looked for again as long as it is not to be seen.
+        // The check is repeated while the data directory is unavailable.
         self.take_sight(sight);
         let before = record.clone();
         if let Data::Present { system_id } = data {
             record.meet(system_id, attached.is_some() || record.promised > Epoch(0));
         } else if record.data == DataMark::Initialising && data == Data::Empty {
-            // It was cut off before anything was made.
+            // Initialization was interrupted before it created anything.
             record.data = DataMark::Intact;
         }
         if record != before {
@@ -109,7 +109,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             (None, Data::Present { .. }) if copied => {
                 database.examine().await.unwrap_or_default().self_contained
             }
-            // Seen as soon as it answers.
+            // Determined as soon as the server responds.
             _ => false,
         };
         let mut inner = self.shared.lock();
@@ -134,7 +134,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 RunRole::Following { epoch, address } => Process::Following { epoch, address },
                 RunRole::Primary { epoch, promoted, writes_open } => {
                     let kill_at = attached.kill_at;
-                    // The kernel's deadline bounds it from above; the next renewal says more.
+                    // The kernel timer's deadline is an upper bound. The next renewal refines it.
                     life.lease =
                         kill_at.map(|kill_at| HolderLease { epoch, stop_at: kill_at, kill_at });
                     life.claim = Some((epoch, attached.guard));

@@ -29,7 +29,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         if (listed && self.registered.as_ref() == Some(&data)) || now < self.register_at {
             return;
         }
-        // A running primary is not held up by a control plane that is slow to answer.
+        // A slow control plane must not delay a running primary.
         let urgent = self.shared.lock().primary_epoch().is_some();
         if urgent && listed {
             return;
@@ -52,7 +52,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             },
         };
         let work = self.client.register(&request, REGISTER);
-        // Whether it was registered is not known then: it is asked again.
+        // After a cancellation the outcome is unknown, so registration is retried.
         let Some(answer) = self.unless_ended(work).await else { return };
         match answer {
             Ok(reply) => {
@@ -70,7 +70,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 let text = format!("registration refused: {rejection}");
                 let known = self.shared.lock().problems.get("registration") == Some(&text);
                 if !known {
-                    // Once: it is asked again every two seconds.
+                    // Log only once, because registration is retried every two seconds.
                     error!(member = %member.name, rule = rejection.rule().name, %rejection, "registration refused");
                 }
                 self.shared.problem("registration", Some(text));

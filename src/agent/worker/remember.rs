@@ -1,6 +1,7 @@
-//! What the member writes down of its data while it runs: where that lies, and how far it is.
+//! Persists the volume identity and the durable LSN of a running member.
 //!
-//! Owns that data which is older than it was is known, and counts nowhere: see `domain::place`.
+//! They are used to detect data that was reverted to an older state, which then counts in no
+//! quorum. See `domain::place`.
 
 use std::time::Duration;
 
@@ -20,15 +21,15 @@ use tracing::{debug, warn};
 use super::{QUICK, Worker};
 use crate::driver::{Database, Error, Position, Seen};
 
-/// How often it is written down how far the data is. What an old volume lacks of more than that is
-/// found out.
+/// Interval for persisting the durable LSN. A reverted volume is detected if it lacks more than
+/// this much recent WAL.
 const REACHED_EVERY: Duration = Duration::from_secs(60);
-/// What the problem is about.
+/// Key of the reverted-data entry in the member's problems.
 const OLDER: &str = "older";
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    /// Writes down where the data lies, once it was seen there, and from time to time how far it is.
-    /// Only what is asked for in the meantime matters more.
+    /// Persists the volume identity once the data was found there, and the durable LSN
+    /// periodically. Any other action takes priority.
     pub(super) async fn keep_record(&mut self, state: &ClusterState) {
         let (unplaced, intact) = {
             let inner = self.shared.lock();
@@ -80,7 +81,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// The end of a whole record that is surely on the disk here.
+    /// Returns the end of a complete WAL record that is known to be on the local disk.
     fn reached(&self, wanted: &Desired) -> Option<Reached> {
         let inner = self.shared.lock();
         if inner.record.data != DataMark::Intact {
@@ -120,7 +121,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// The position that this agent or the leader saw the member flush, if its WAL now ends before that.
+    /// Returns the LSN that this agent or the leader saw the member flush, if its WAL now ends
+    /// before that.
     fn missed_flush(&self, wal_epoch: Epoch, lsn: Lsn) -> Option<Reached> {
         let member = &self.shared.member;
         let snapshot = self.shared.known.get();

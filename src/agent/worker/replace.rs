@@ -1,4 +1,4 @@
-//! Replacing data: rewind and copy.
+//! Replaces a member's data with `pg_rewind` or `pg_basebackup`.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -25,15 +25,15 @@ use crate::driver::{Database, Error, Rewound};
 use crate::life::Symptoms;
 use crate::poll::Snapshot;
 
-/// How long a standby may take to answer before it is copied.
+/// Timeout of the check of a standby before it is used as a base backup source.
 const QUESTION: Duration = Duration::from_secs(4);
-/// For how long no second copy is begun from a standby.
+/// Time during which a standby is not used for a second base backup.
 const SPENT: Duration = Duration::from_secs(600);
 
 /// How long a reinitialization waits for an unavailable standby after all other sources have failed.
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Where the next copy comes from.
+/// Source of the next base backup.
 enum CopySource {
     Primary,
     Standby(Upstream),
@@ -44,7 +44,7 @@ enum CopySource {
 }
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    /// Ends when the state no longer asks for `duty`.
+    /// Completes when the desired state no longer includes `duty`.
     pub(super) async fn overtaken(
         mut news: watch::Receiver<Arc<Snapshot>>,
         (member, node): (crate::Member, NodeName),
@@ -88,19 +88,19 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     ) -> Result<(), Error> {
         self.disk_space_for_rewind()?;
         let database = self.shared.database.clone();
-        // A source that is not fit is found out before anything is touched.
+        // Detect an unsuitable source before anything is modified.
         let work = self.unless_overtaken(duty, database.may_rewind(duty));
         if let Err(error) = self.bounded("asking the primary", SLOW, work).await {
             return Err(self.patient(error));
         }
         self.shared.update(|inner| inner.busy = Some(Condition::Rewinding));
         self.stop_server().await?;
-        // That can take long, and changes nothing: whatever becomes of it, the data is what it was.
+        // Preparation can take long, but the data stays valid whatever its outcome.
         match self.unless_overtaken(duty, database.prepare_rewind(duty)).await {
             Ok(None) => {}
             Ok(Some(why)) => return self.copy_instead(&why),
             Err(error) => {
-                // What was left may still be at it.
+                // The canceled work may still be running.
                 self.shared.lock().data = Data::Unknown;
                 return Err(self.patient(error));
             }
@@ -123,15 +123,16 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             }
             Ok(Rewound::Impossible { why }) => self.copy_instead(&why),
             Err(error @ Error::NotReady(_)) => {
-                // Another primary. What was begun for the last one is marked beside the directory;
-                // where nothing was, it is what it has been, and is judged anew. That is looked at
-                // until it is known.
+                // The primary changed. If the rewind wrote anything, a marker next to the directory
+                // says so. Otherwise the data is unchanged and is evaluated again. The directory is
+                // inspected until that is known.
                 self.before_rewind = Some(before);
                 self.shared.lock().data = Data::Unknown;
                 Err(error)
             }
             Err(error) => {
-                // It was not done to its end, nor refused: what is there is not known.
+                // The rewind neither completed nor was refused, so the state of the data is
+                // unknown.
                 let mut inner = self.shared.lock();
                 (inner.symptoms.rewind_failed, inner.data) = (true, Data::Unknown);
                 Err(error)
@@ -145,7 +146,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Ok(())
     }
 
-    /// From here on the data directory is worth nothing until what is begun is finished.
+    /// Marks the data directory as invalid until the replacement completes.
     async fn begin_replacing(&mut self, duty: &FollowDuty) -> Result<(), Error> {
         self.record(|r| {
             if !without(Mutant::ReplacingNotMarked) {
@@ -159,7 +160,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Ok(())
     }
 
-    /// A standby that may be copied, and that no copy was begun from of late.
+    /// Returns a standby that can serve a base backup and has not been used for one recently.
     async fn copy_source(&mut self, duty: &FollowDuty, spec: &ClusterSpec) -> Option<Upstream> {
         let now = self.shared.clock.now();
         self.spent_sources.retain(|_, at| now.since(*at) < SPENT);
@@ -178,7 +179,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         None
     }
 
-    /// The `hactl reinit` that is the only reason for this copy: without it the member would stream with its data.
+    /// Returns the `hactl reinit` operation that is the only reason for this copy: without it, the
+    /// member could stream with its existing data.
     fn optional_copy(&self, duty: &FollowDuty) -> Option<u64> {
         // An older leader would report an abandoned operation as completed.
         let is_understood = self.news.borrow().level >= Level::THIRD;
@@ -259,8 +261,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         spec: &ClusterSpec,
     ) -> Result<(), Error> {
         let database = self.shared.database.clone();
-        // Also where a standby is copied: what the copy lacks, and when it counts, is for the
-        // primary to say.
+        // Also needed when copying a standby: only the primary knows what the copy lacks and when
+        // it can count in a quorum.
         let work = database.primary_position(duty);
         if let Err(error) = self.interruptible("asking the primary", QUICK, work).await {
             return Err(self.patient(error));
@@ -270,7 +272,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let optional = self.optional_copy(duty);
         let source = self.choose_source(duty, spec, optional.is_some()).await;
         if self.is_overtaken() {
-            // Nothing was touched yet.
+            // Nothing has been modified yet.
             return Err(Error::NotReady("the copy is not asked for any more".to_owned()));
         }
         let standby = match source {
@@ -306,7 +308,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         // The driver sees the request only if the old data is to stay usable.
         let job = FollowDuty { copy_anew: optional, ..duty.clone() };
         let copying = self.unless_overtaken(duty, D::clone_from(&database, &job, spec, progress));
-        // It can take hours, and is begun anew anyway after a stop.
+        // A copy can take hours, and starts over after a stop anyway.
         let copied = self.unless_ended(copying).await;
         let copied = copied.unwrap_or_else(|| Err(Error::NotReady("the agent stops".to_owned())));
         if let Err(Error::CopyFailed(error)) = &copied {
@@ -326,8 +328,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.copy_failures = CopyFailures::default();
         self.shared.set_alarms(&[AlarmCode::CopyFailing], Vec::new());
         let place = database.place().await.ok().map(|(place, _)| place);
-        // Whatever it was made for, it is a copy made since the operator asked for one; or the
-        // operator asked while it was made.
+        // Whatever triggered this copy, it satisfies a `hactl reinit` that was requested before or
+        // during it.
         let asked = {
             let member = &self.shared.member;
             let state = self.news.borrow().clusters.get(&member.cluster).cloned();
@@ -349,8 +351,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Ok(())
     }
 
-    /// What is not ready elsewhere is asked again after a pause, not at once. What was left for
-    /// something else has not failed.
+    /// Turns a not-ready error from another server into a failure, so that it is retried with
+    /// backoff. A superseded action is not a failure.
     fn patient(&self, error: Error) -> Error {
         match error {
             Error::NotReady(why) if !self.is_overtaken() => Error::Failed(why),

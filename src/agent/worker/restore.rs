@@ -1,4 +1,4 @@
-//! Restored data that is to take the place of the member's own: see `domain::restore`.
+//! Swaps restored data in for the member's own, and rolls the swap back. See `domain::restore`.
 
 use quorate_agent_rpc::Transport;
 use quorate_domain::desired::Desired;
@@ -15,7 +15,7 @@ use crate::driver::{Database, Error};
 use crate::life::Symptoms;
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    /// Does what a restore asks of the member before anything else.
+    /// Performs the member's part of a restore operation, before any other action.
     pub(super) async fn attend_restore(
         &mut self,
         state: &ClusterState,
@@ -24,7 +24,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let task = {
             let inner = self.shared.lock();
             let task = task(state, &self.shared.member.name, wanted, &inner.record)?;
-            // An epoch that runs here ends first, and that is proven.
+            // An epoch held here must end first, with proof.
             let ends = matches!(inner.process, Process::Primary { .. } | Process::Ending);
             (!ends || matches!(task, Task::Look { .. })).then_some(task)?
         };
@@ -36,7 +36,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             Task::Place { operation } => {
                 let placed = self.place_restored(operation).await;
                 if let Err(error) = &placed {
-                    // The operation ends by that, and then the own data comes back.
+                    // The error fails the operation, and the original data is then put back.
                     self.note_restored(operation, error.to_string());
                 }
                 placed
@@ -46,7 +46,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Some(self.after(outcome))
     }
 
-    /// Sees once for each operation whether there is such data.
+    /// Checks once per operation whether restored data exists.
     async fn look_at_restored(&mut self, operation: u64) {
         let known = self.shared.lock().past.restored.as_ref().map(|r| r.operation);
         if known == Some(operation) {
@@ -91,7 +91,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Ok(())
     }
 
-    /// Forgets what was known of the data that was there, and looks at what is.
+    /// Discards the state of the previous data and inspects the current data.
     async fn know_exchanged(&mut self) {
         self.shared.lock().symptoms = Symptoms::default();
         let record = self.shared.lock().record.clone();

@@ -1,5 +1,5 @@
-//! The end of a member that was removed, or whose cluster was: PostgreSQL is shut down cleanly, and
-//! the data kept.
+//! Retires a member after it or its cluster was removed: PostgreSQL is shut down cleanly and the
+//! data is kept.
 
 use quorate_agent_rpc::Transport;
 use quorate_domain::desired::Desired;
@@ -14,15 +14,15 @@ use super::{Pause, SLOW, TICK, Worker};
 use crate::driver::Database;
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    /// One step towards being stopped, and staying so.
+    /// Takes one step toward stopping the member and keeping it stopped.
     pub(super) async fn leave(&mut self, why: String, now: BootTime) -> Pause {
         let known = self.shared.lock().problems.get("membership") == Some(&why);
         if !known {
-            // No controller takes the reports of a member that is none, so it is said here as well.
+            // Controllers reject reports from non-members, so log the reason locally too.
             warn!(member = %self.shared.member.name, %why, "this member is not to run");
         }
         self.shared.problem("membership", Some(why));
-        // What was registered before does not count when the name is permitted again.
+        // The old registration is void if the name is permitted again.
         self.registered = None;
         let name = self.shared.member.name.clone();
         match reconcile(&name, &Desired::Removed, &self.shared.local(), now) {
@@ -33,8 +33,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// A cluster that was removed and created again has nothing to do with what was promised to the
-    /// one before, once the data of that is gone.
+    /// Resets the record after the cluster was removed and recreated. Promises made to the old
+    /// cluster are void once its data is gone.
     pub(super) async fn forget_another_life(&mut self, state: &ClusterState) {
         let stale = {
             let inner = self.shared.lock();

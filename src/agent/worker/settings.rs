@@ -1,4 +1,4 @@
-//! What the leader is told of PostgreSQL's settings, and the restart that they can need.
+//! Reports the state of PostgreSQL's settings to the leader, and restarts standbys that need it.
 
 use quorate_agent_rpc::Transport;
 use quorate_domain::alarm::NoticeCode;
@@ -30,9 +30,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Some(self.after(outcome))
     }
 
-    /// Starts a standby anew: it is stopped here, and then found to be down.
+    /// Restarts a standby by stopping it. A later step finds it down and starts it.
     pub(super) async fn restart_standby(&mut self, why: String) -> Pause {
-        // A restart that does not help is not to become a loop without a pause.
+        // Prevents a tight loop if the restart does not help.
         self.restart_at = self.shared.clock.now().plus(UPKEEP_EVERY);
         self.shared.notice(NoticeCode::SettingsRepaired, format!("restarted: {why}"));
         let outcome = self.stop_server().await;

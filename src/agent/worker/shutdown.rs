@@ -1,4 +1,4 @@
-//! Ends: of an epoch, of a process tree, of the member.
+//! Ends an epoch, stops the process tree, and shuts the member down.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,8 +16,8 @@ use super::{BACKOFF_MIN, FAREWELL, Pause, QUICK, Running, SLOW, Worker};
 use crate::driver::{Asked, Database, Emptiness, Error, Tree};
 use crate::shared::Inner;
 
-/// Longest pause before a server is started again that ends each time. What is asked of the member
-/// ends it, and so does another specification.
+/// Maximum backoff before restarting a server that keeps crashing. A change of the desired state or
+/// the spec ends it early.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// Failed attempts to record that PostgreSQL has exited, after which a stopping agent exits anyway.
@@ -35,8 +35,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// Kills what is left of the process tree, proves that nothing is, and records that: only then
-    /// is the member down.
+    /// Kills the remaining process tree, proves that it is gone, and persists that. Only then is
+    /// the member down.
     async fn bring_down(&mut self) -> Result<(), Error> {
         let ending = self.shared.lock().life.ending;
         let ended = || *self.tree.borrow() != Tree::Running;
@@ -44,7 +44,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             true => Emptiness::Proven,
             false => self.clear().await?,
         };
-        // That it is gone is our own doing, and ends no pause.
+        // The worker caused this change itself, so it must not end a backoff.
         self.tree.borrow_and_update();
         self.record(|r| {
             if let Some((epoch, _)) = ending {
@@ -55,15 +55,15 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         .await?;
         self.running = Running::default();
         self.shared.update(Inner::end_life);
-        // Its end is on its way to the leader: now there is time to look why.
+        // The exit is already being reported to the leader, so there is time to diagnose it.
         self.judge_end().await;
         Ok(())
     }
 
-    /// Kills what is left of the process tree. Returns how it is known that nothing is left.
+    /// Kills the remaining process tree and returns the proof that it is gone.
     async fn clear(&self) -> Result<Emptiness, Error> {
         let database = self.shared.database.clone();
-        // Whatever is ending is to be dead: also a tree whose start was not finished.
+        // Always kill, because an unfinished start may also have left processes.
         if let Err(error) = self.bounded("killing PostgreSQL", QUICK, database.kill()).await {
             warn!(%error, "the guard was not reached: waiting for its timer");
         }
@@ -71,14 +71,14 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.bounded("proving that PostgreSQL has ended", SLOW, work).await
     }
 
-    /// What runs is to end: no renewal of its epoch leaves any more.
+    /// Marks the server as stopping. No further lease renewal is sent for its epoch.
     pub(super) fn begin_end(&self, by_itself: bool) {
         let now = self.shared.clock.now();
         self.shared.lock().begin_end(by_itself, now);
     }
 
-    /// Ends an epoch: no renewal of it leaves any more, then the tree is killed, then its end is
-    /// proven and recorded. Only after that is it reported.
+    /// Ends an epoch: stops lease renewals, kills the process tree, then proves and persists its
+    /// exit. The end is reported only after that.
     pub(super) async fn end_epoch(&mut self, epoch: Epoch, why: EndReason) -> Pause {
         warn!(member = %self.shared.member.name, %epoch, ?why, "ending the epoch");
         self.begin_end(why == EndReason::Hung);
@@ -114,7 +114,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         );
         if let Err(error) = work.await {
             if *self.tree.borrow() == Tree::Running {
-                // Nothing was stopped: the primary goes on, and the operation ends by its deadline.
+                // Nothing was stopped: the primary keeps running, and the operation times out.
                 return self.after(Err(error));
             }
             warn!(%epoch, %error, "the ordered stop failed");
@@ -123,21 +123,23 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.prove_end().await
     }
 
-    /// Stops the member for good, in order, and tells the leader; `true` once that is done.
+    /// Shuts the member down cleanly and notifies the leader. Returns `true` when that is complete.
     pub(super) async fn stop(&mut self) -> bool {
         self.notice_end();
         let process = self.shared.lock().process.clone();
         match process {
             Process::Down => {
-                // The reporter tells the leader, which need not wait for the lease then.
+                // The reporter notifies the leader, which then need not wait for the lease to
+                // expire.
                 self.shared.news.notify_one();
                 RT::sleep(FAREWELL).await;
                 return true;
             }
             Process::Ending => match self.bring_down().await {
                 Ok(()) => Pause::None,
-                // A read-only file system never takes the record. Exiting without it is as safe as a crash: the
-                // leader waits for the lease, and the next agent proves the end.
+                // The record can never be written on a read-only file system. Exiting without it is
+                // as safe as a crash: the leader waits for the lease, and the next agent proves the
+                // exit.
                 Err(Error::Machine(error))
                     if self.failures >= STOP_ATTEMPTS && *self.tree.borrow() != Tree::Running =>
                 {
@@ -151,7 +153,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         false
     }
 
-    /// Stops a standby, for what needs a stopped data directory.
+    /// Stops a standby for work that needs a stopped data directory.
     pub(super) async fn stop_server(&mut self) -> Result<(), Error> {
         if self.shared.lock().process == Process::Down {
             return Ok(());

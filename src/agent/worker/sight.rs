@@ -1,7 +1,8 @@
-//! Whether the member's data is to be seen, and is what it had.
+//! Checks that the member's data directory is available and is the one that it had before.
 //!
-//! Owns that data which cannot be seen is neither copied nor made anew: the member waits for it, and
-//! looks again. Only the operator's word replaces it, see `domain::place`.
+//! Unavailable data, for example on an unmounted volume, is never re-cloned or reinitialized
+//! automatically. The member waits and checks again. Only an operator override replaces it; see
+//! `domain::place`.
 
 use std::time::Duration;
 
@@ -22,34 +23,33 @@ use tracing::{info, warn};
 use super::{QUICK, Worker};
 use crate::driver::{Database, Error};
 
-/// How long the operator's word is left to members whose data counts without it.
+/// Head start that members with trusted data get after the operator accepts data loss.
 const COUNTED_FIRST: Duration = Duration::from_secs(10);
-/// What the problem is about.
+/// Key of this check's entry in the member's problems.
 const CONCERN: &str = "sight";
 
-/// What a look at the data directory has shown.
+/// Result of inspecting the data directory.
 pub(super) struct Sight {
     pub data: Data,
-    /// Why it is not known what is there, if so.
+    /// Reason why the state of the data is unknown, if it is.
     why: Option<String>,
     word: Word,
 }
 
-/// What the operator's word can do where the data is not to be seen.
+/// The override that an operator can apply to unavailable data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Word {
-    /// Nothing.
+    /// No override applies.
     Nothing,
-    /// Have it replaced, once nothing rests on it.
+    /// Replace the data, once nothing depends on it.
     Replace,
-    /// Say that it is gone for good: there is none at its place.
+    /// Declare the missing data permanently lost.
     Gone,
-    /// Say so of a part of it, without which the rest is worth nothing.
+    /// Declare a missing WAL or tablespace directory permanently lost, which invalidates the rest.
     PartGone,
 }
 
 impl Sight {
-    /// What is there is known.
     pub(super) fn of(data: Data) -> Self {
         Self { data, why: None, word: Word::Nothing }
     }
@@ -59,7 +59,7 @@ impl Sight {
     }
 }
 
-/// What a record said of data before it was to be rewound.
+/// The member record's data state before a rewind.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Before {
     data: DataMark,
@@ -72,19 +72,19 @@ impl Before {
         Self { data: record.data, held: record.held, reached: record.reached }
     }
 
-    /// Nothing was changed: it is what it was.
+    /// Restores the record after a rewind that changed nothing.
     pub(super) fn restore(self, record: &mut MemberRecord) {
         (record.data, record.held, record.reached) = (self.data, self.held, self.reached);
     }
 }
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    /// Looks at the data directory of a member with this record.
+    /// Inspects the data directory and compares it with `record`.
     pub(super) async fn see(&self, record: &MemberRecord) -> Sight {
         let database = &self.shared.database;
         let data = match self.bounded("looking at the data", QUICK, database.inspect()).await {
             Ok(data) => data,
-            // What is damaged may be replaced; what was never ours may not.
+            // Damaged data may be replaced, but data that Quorate never owned may not.
             Err(Error::Failed(why)) => return Sight::unseen(why, Word::Replace),
             Err(error) => return Sight::unseen(error.to_string(), Word::Nothing),
         };
@@ -117,7 +117,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// Whether all of the data is there: its WAL and its tablespaces may lie on other disks.
+    /// Checks that the WAL and tablespace directories, which may be on other volumes, are present.
     async fn see_parts(&self, record: &MemberRecord, data: Data) -> Sight {
         let work = self.shared.database.parts();
         let parts = match self.bounded("looking where parts of the data lie", QUICK, work).await {
@@ -135,7 +135,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Sight::unseen(why, Word::PartGone)
     }
 
-    /// How the operator says that data which is not there is gone for good.
+    /// Returns the hint on how to declare missing data permanently lost.
     fn way_out(&self, record: &MemberRecord) -> String {
         let text = format!("if it is gone for good, say so: `hactl reinit {}`", record.member);
         match self.shared.database.record_path() {
@@ -144,7 +144,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// Whether the record is about data of a cluster that is no more: that is not waited for.
+    /// Checks whether the record describes data of a removed cluster. Such data is not waited for.
     fn is_former(&self, record: &MemberRecord) -> bool {
         let Some(id) = record.system_id.filter(|_| !self.shared.member.adopt) else { return false };
         let snapshot = self.news.borrow();
@@ -156,8 +156,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// Looks again where it is not known what is at the data directory, and where nothing was: as long
-    /// as nothing is made there, a volume can be mounted, or somebody can put data there.
+    /// Inspects the data directory again if its state is unknown or it was empty. Until the member
+    /// creates data there, a volume can be mounted or data can be copied in.
     pub(super) async fn look_for_data(&mut self, wanted: &Desired) {
         let looks = {
             let inner = self.shared.lock();
@@ -175,8 +175,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// Looks once more right before something is made, copied or started: whether something else is
-    /// there than was thought.
+    /// Checks right before a clone or a start whether the data directory has changed.
     pub(super) async fn sees_otherwise(&mut self, action: &Action, wanted: &Desired) -> bool {
         let (record, before) = {
             let inner = self.shared.lock();
@@ -207,7 +206,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             let part_gone = sight.word == Word::PartGone;
             let renewed = self.begin_anew(None, |r| {
                 if part_gone {
-                    // The rest is there after a restart as well, and looks whole.
+                    // After a restart the remaining data would look complete, so mark it.
                     r.data = DataMark::Replacing;
                 }
             });
@@ -223,13 +222,13 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.take_sight(sight);
     }
 
-    /// Whether somebody has removed the member's record: that is a word which needs no primary.
+    /// Checks whether the operator deleted the member record. This override needs no primary.
     async fn is_forgotten(&self) -> bool {
         let work = self.shared.database.load_record();
         matches!(self.bounded("reading the member's record", QUICK, work).await, Ok(None))
     }
 
-    /// Brings the record in line with data that is seen again, or for the first time.
+    /// Updates the record for data that has reappeared or is found for the first time.
     async fn know_again(
         &mut self,
         sight: &mut Sight,
@@ -242,7 +241,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let before = self.before_rewind.take();
         let Data::Present { system_id } = sight.data else { return Ok(()) };
         if let Some(before) = before {
-            // The rewind that was left has changed nothing.
+            // The interrupted rewind changed nothing.
             let restored = self.record(|r| before.restore(r)).await;
             if restored.is_err() {
                 self.before_rewind = Some(before);
@@ -259,8 +258,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.record(|r| r.meet(system_id, false)).await
     }
 
-    /// Has data started that counts for nothing, where the operator accepts that commits are lost and
-    /// nobody leads: it may be whole, and all that is left. What it is then is for the word to decide.
+    /// Allows untrusted data to be started when there is no primary and the operator accepts data
+    /// loss. The data may be complete and may be the only copy left. The operator's failover
+    /// decides whether it is used.
     pub(super) async fn offer_data(
         &mut self,
         state: &ClusterState,
@@ -279,7 +279,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             return Ok(());
         }
         if down {
-            // What was changed half-way is marked beside the directory, and never started.
+            // Partially modified data has a marker next to the directory and is never started.
             let sight = self.see(&record).await;
             let whole = matches!(sight.data, Data::Present { .. });
             self.take_sight(sight);
@@ -291,8 +291,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.record(|r| r.offered = true).await
     }
 
-    /// Has data count by that word where a controller may be of an earlier version: that grants nothing
-    /// to data that does not. Whoever counts without it, or is named, comes first.
+    /// Marks the data as trusted after the operator accepts data loss, if a controller may run an
+    /// older version that grants no epoch to untrusted data. Members with trusted data, or the
+    /// named target, come first.
     async fn count_by_word(&mut self, word: &Operation) -> Result<(), Error> {
         if self.news.borrow().level >= Level::SECOND {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Beginnings: `initdb`, starts, seals, and following.
+//! Actions of a standby: `initdb`, starting, sealing and following.
 
 use quorate_agent_rpc::Transport;
 use quorate_domain::alarm::NoticeCode;
@@ -20,10 +20,10 @@ use crate::driver::{Database, Error, RunRole, Seen, StartMode, Started};
 use crate::hooks::Hook;
 use crate::life::Life;
 
-/// What a standby has to know of its stream beside whom it follows.
+/// Streaming options of a standby, apart from its upstream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Stream {
-    /// How late it applies WAL.
+    /// Replay delay.
     delay_ms: u64,
     /// Whether it streams under its private name.
     private: bool,
@@ -55,7 +55,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 let hooked = self.shared.database.hooks().has(Hook::AfterBootstrap);
                 let done = self.begin_anew(Some(system_id), |r| {
                     r.bootstrap_hook = hooked;
-                    // Nobody led the first epoch, and all that there is of it is here.
+                    // The first epoch has no primary, and all its WAL is here.
                     r.hold(FIRST_EPOCH);
                     r.ended = FIRST_EPOCH;
                 });
@@ -81,8 +81,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// Where `initdb` has left nothing, nothing of it is to be finished: data that is there later is
-    /// somebody else's.
+    /// Clears the initialization mark if `initdb` left nothing, so that data appearing later is not
+    /// mistaken for its output.
     async fn end_attempt(&self) {
         let inspected = self.shared.database.inspect();
         let left = self.bounded("looking at the data", QUICK, inspected).await;
@@ -118,7 +118,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let Started { guard, fencing } = match started {
             Ok(started) => started,
             Err(error) => {
-                // What is left of the attempt, if anything, has to go before the next.
+                // Remove any remains of this attempt before the next one.
                 self.begin_end(false);
                 return Err(error);
             }
@@ -134,8 +134,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 (process, RunRole::Following { epoch, address })
             }
         };
-        // On disk before anybody hears of this life of the guard: no epoch can be granted to it
-        // whose end could not be proven.
+        // Persist the guard ID before reporting it, so that no epoch is granted to a guard whose
+        // exit could not be proven.
         let running = Some(guard.clone());
         if let Err(error) = self.record(|r| r.running = running).await {
             self.begin_end(false);
@@ -144,7 +144,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.shared.update(|inner| {
             inner.life = Life { guard: Some(guard), fencing, ..Life::default() };
             inner.process = process;
-            // Of an attempt to make its data, which is there by now.
+            // Clears the status of an earlier initialization attempt. The data exists now.
             inner.busy = None;
         });
         self.remember(role).await
@@ -152,7 +152,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
 
     pub(super) async fn seal(&mut self, promise: Epoch, state: &ClusterState) -> Result<(), Error> {
         self.record(|r| r.promised = r.promised.max(promise)).await?;
-        // From here on it is no follower any more, whatever becomes of the attempt.
+        // From here on the standby is no longer following, even if the seal fails.
         self.running.stream = None;
         let changed = {
             let mut inner = self.shared.lock();
@@ -169,7 +169,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             Some(Seen::Standby { replay, .. }) => *replay,
             _ => Lsn(0),
         };
-        // A standby that still replays what it has is not stuck.
+        // A standby that is still replaying is not stuck.
         let since = match self.running.sealing {
             Some(s) if s.promise == promise && s.replay >= replay => s.since,
             _ => now,
@@ -179,7 +179,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let position = match self.interruptible("sealing", SEAL, work).await {
             Ok(position) => position,
             Err(Error::NotReady(why)) => {
-                // It starts, or works: what comes after that has its own time.
+                // The server is starting or busy. Restart the stall timer.
                 self.running.sealing = None;
                 return Err(Error::NotReady(why));
             }
@@ -190,10 +190,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             Err(error) => {
                 self.note_flushed_before_restart();
                 if self.shared.clock.now().since(since) >= SEAL_MAX {
-                    // It may be hung. Started anew it is sealed from its first moment.
+                    // The server may be hung. After a restart it is sealed from the beginning.
                     warn!(member = %self.shared.member.name, %error, "it cannot be sealed: killed");
                     let inner = &mut *self.shared.lock();
-                    // Where its log ends is not found out: it is not worth more than another copy.
+                    // If the end of a copy's WAL cannot be determined, a new copy is just as good.
                     let copied = matches!(inner.record.data, DataMark::Copied { .. });
                     inner.symptoms.unstartable |= copied;
                     inner.begin_end(false, self.shared.clock.now());
@@ -208,7 +208,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             (inner.life.was_ready, inner.symptoms.consistent) = (true, true);
             (inner.symptoms.startup_deaths, inner.symptoms.unstartable) = (0, false);
         }
-        // It may be a candidate from here on: how much room there is should be known.
+        // The member may be a failover candidate now, so refresh its disk usage.
         self.shared.survey.notify_one();
         if position.wal_epoch > self.shared.lock().record.promised {
             return self.disown_data("it holds WAL of an epoch that it never promised").await;
@@ -233,7 +233,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Ok(())
     }
 
-    /// Has a sealed standby look for WAL seldom, once nobody has needed it for a while.
+    /// Reduces WAL polling of a sealed standby that has been idle for a while.
     pub(super) async fn let_rest(&mut self, state: &ClusterState) {
         let promise = match &self.shared.lock().process {
             Process::Sealed { promise, position: Some(_) } => *promise,
@@ -251,11 +251,11 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// Has the running standby stream as its duty says: neither a delay nor a name changes anything of
-    /// whom it follows.
+    /// Applies the duty's replay delay and replication name to the running standby. Neither changes
+    /// its upstream.
     pub(super) async fn keep_stream(&mut self, duty: &FollowDuty, state: &ClusterState) {
         let wanted = Stream::of(duty);
-        // Where it is not known, this is not left for its being another.
+        // Clear the value, so that the mismatch does not interrupt this very change.
         let known = self.running.stream.take();
         if known == Some(wanted) {
             self.running.stream = known;
@@ -280,7 +280,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         if !self.upstream_serves(duty, state).await {
             return Ok(());
         }
-        // What was known of a copy was known of another primary's log.
+        // The catch-up target of a copy refers to another primary's WAL.
         self.record(|r| {
             r.offered = false;
             if let DataMark::Copied { source, until } = &mut r.data
@@ -290,8 +290,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             }
         })
         .await?;
-        // It may take WAL from here on: what was reported of its position is final no more. It is
-        // called a follower only once it is one, so that an attempt that failed is made again.
+        // The standby may receive WAL from here on, so its reported LSN is no longer final. It is
+        // marked as following only after success, so that a failed attempt is retried.
         self.shared.update(|inner| {
             let promise = inner.record.promised;
             inner.process = Process::Sealed { promise, position: None };
@@ -304,7 +304,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 {
                     let symptoms = &mut self.shared.lock().symptoms;
                     symptoms.astray += 1;
-                    // Where a start did not help a copy does.
+                    // If a restart did not help, re-clone.
                     symptoms.source_lacks_wal |= symptoms.astray > 1;
                 }
                 return self.stop_server().await;
@@ -315,7 +315,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.running.stream = Some(Stream::of(duty));
         self.shared.update(|inner| {
             let address = address.clone();
-            // Another server may have what the last one lacked.
+            // The new upstream may have the WAL that the previous one lacked.
             (inner.symptoms.source_lacks_wal, inner.symptoms.astray) = (false, 0);
             inner.process = Process::Following { epoch, address };
         });
@@ -323,8 +323,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.remember(RunRole::Following { epoch, address }).await
     }
 
-    /// Whether the duty's upstream, if it has one, may be followed: asked of it right before. WAL is
-    /// only ever taken from a standby that has itself promised the epoch.
+    /// Queries the duty's upstream, if any, right before following it. WAL is accepted only from a
+    /// standby that has itself promised the epoch.
     async fn upstream_serves(&self, duty: &FollowDuty, state: &ClusterState) -> bool {
         let Some(upstream) = &duty.upstream else { return true };
         let work = self.shared.database.check_standby(duty, upstream, &state.spec);
@@ -332,7 +332,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             return true;
         };
         if self.is_overtaken() {
-            // That says nothing of the upstream.
+            // An interruption is not the upstream's failure.
             return false;
         }
         warn!(upstream = %upstream.member, %error, "the upstream is not followed");
@@ -341,8 +341,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         false
     }
 
-    /// The epoch of the primary that this directory last ran as, where it never held that: somebody
-    /// else promoted it while no agent looked.
+    /// Returns the epoch in which this directory last ran as a primary if the member never held
+    /// that epoch, which means that it was promoted externally while no agent was watching.
     async fn led_by_nobodys_leave(&self) -> Result<Option<Epoch>, Error> {
         let record = self.shared.lock().record.clone();
         if record.data != DataMark::Intact {
@@ -353,8 +353,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Ok(examined.led.filter(|led| record.was_led_by_nobodys_leave(*led)))
     }
 
-    /// Somebody else made a primary of the member, or its data is not what its record says. Nothing
-    /// of it may count or be followed: it is ended, and turned back once there is a primary.
+    /// Marks the data as untrusted after an external promotion or a mismatch with the record. It
+    /// must not count in a quorum or be followed: the server is stopped, and rewound once there is
+    /// a primary.
     pub(super) async fn disown_data(&mut self, why: &str) -> Result<(), Error> {
         let member = &self.shared.member.name;
         error!(%member, why, "its data is not trusted any more");
@@ -368,7 +369,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             r.held = Epoch(0);
         })
         .await?;
-        // Not before it is on disk: what is not trusted must not be forgotten.
+        // Clear the flag only after it is persisted, so that it cannot be lost.
         let told = self.shared.lock().symptoms.distrusted.take();
         if let Some((Some(code), why)) = told {
             self.shared.notice(code, why);

@@ -1,4 +1,5 @@
-//! What is done while nothing is asked for: slots, and the proof of a copy.
+//! Periodic maintenance while no action is due: replication slots, reloads, and verifying that a
+//! copy has caught up.
 
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use super::{Pause, QUICK, TICK, UPKEEP_EVERY, Worker};
 use crate::driver::{Database, Error, Other, Seen, UPKEEP_ALARMS, Upkeep, UpkeepDuty};
 use crate::poll::Snapshot;
 
-/// The kinds of alarms that only a primary has.
+/// Alarms that apply only to a primary.
 const PRIMARY_ALARMS: &[AlarmCode] = &[
     AlarmCode::Wraparound,
     AlarmCode::WeakenedCommits,
@@ -30,7 +31,7 @@ const PRIMARY_ALARMS: &[AlarmCode] = &[
 ];
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    /// What is done while nothing is asked for.
+    /// Runs the maintenance that is due while there is no other action.
     pub(super) async fn upkeep(&mut self, state: &ClusterState, snapshot: &Snapshot) -> Pause {
         self.reload(state).await;
         let wanted = desired_on(state, &self.shared.member.name, &self.shared.options.node);
@@ -55,17 +56,18 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             }
             (Desired::Follow(duty), Process::Following { .. }) => (false, duty.others.clone()),
             _ => {
-                // What was wrong with a primary is not wrong with what it is now.
+                // Alarms of a former primary do not apply to its current role.
                 self.shared.set_alarms(PRIMARY_ALARMS, Vec::new());
                 self.let_rest(state).await;
                 return Pause::For(TICK);
             }
         };
-        // Whatever it needed room for, it runs as it should.
+        // The server runs normally, so it no longer needs space for a copy.
         self.shared.set_alarms(&[AlarmCode::NoRoomForCopy], Vec::new());
         self.keep_archive(state, snapshot, primary).await;
         let now = self.shared.clock.now();
-        // The next step of a takeover is milliseconds away. It would cut this short, and need a new session.
+        // The next failover step is milliseconds away. It would interrupt maintenance and need a
+        // new connection.
         if state.active_primary().is_none() && now.since(self.tenure_at) < TICK {
             return Pause::For(TICK);
         }
@@ -83,7 +85,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             }
         };
         let others: Vec<Other> = others.iter().map(other).collect();
-        // Who comes back finds its slot without waiting for a round.
+        // A returning member gets its slot without waiting for the next interval.
         let heard = |o: &Other| (o.member.clone(), o.heard && o.silent < UPKEEP_EVERY);
         let revision = state.spec_revision;
         let kept_as = (primary, revision, others.iter().map(heard).collect());
@@ -143,7 +145,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Pause::For(TICK)
     }
 
-    /// A copy counts once it has flushed past a position that the primary had after it ended.
+    /// Marks a copy as trusted once it has flushed and replayed past an LSN that the primary had
+    /// after the copy finished.
     pub(super) async fn prove_copy(
         &mut self,
         duty: &FollowDuty,
@@ -155,7 +158,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             return Ok(());
         };
         match until {
-            // A position of an older epoch says nothing of this one.
+            // An LSN of an older epoch does not apply to this one.
             Some(lsn) if source == duty.epoch => {
                 if timeline.epoch() == duty.epoch && *flushed >= lsn && *replay >= lsn {
                     let data = self.shared.lock().data.clone();
@@ -176,8 +179,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// Has PostgreSQL read its configuration again where the operator asked for it: once for each
-    /// time of asking in each run of the agent, which does no harm.
+    /// Reloads PostgreSQL's configuration on the operator's request. Runs once per request in each
+    /// agent process; a repetition is harmless.
     pub(super) async fn reload(&self, state: &ClusterState) {
         let Some(operation) = state.reload_of(&self.shared.member.name) else { return };
         let runs = {
@@ -197,7 +200,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let problem = match self.interruptible("reading the configuration again", QUICK, work).await
         {
             Ok(problem) => problem.unwrap_or_default(),
-            // Not there now: asked again at the next look.
+            // The server is not ready. The next step retries.
             Err(Error::NotReady(_)) => return,
             Err(error) => error.to_string(),
         };
@@ -205,7 +208,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     }
 }
 
-/// Members that stream from another standby, and where they said to be.
+/// Returns the members that stream from another standby, with their reported LSNs.
 fn cascaded(state: &ClusterState, others: &[Other]) -> Vec<(MemberName, Lsn)> {
     let of = |other: &Other| {
         let member = state.members.get(&other.member)?;

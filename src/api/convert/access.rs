@@ -1,9 +1,10 @@
-//! Who may do what, as the API shows it.
+//! Converts API tokens, access settings and the audit log to protobuf.
 
 use quorate_domain::access::{Access, Encryption, Role};
 use quorate_pb::v1;
 
-/// What is agreed on, and the nodes that the leader speaks with in clear text.
+/// Converts the committed access state. `plain` lists the nodes whose connections with the leader
+/// are unencrypted.
 pub fn access(access: &Access, plain: Vec<String>) -> v1::GetAccessResponse {
     let keys = access.keys.iter().map(|(name, key)| v1::AccessKey {
         name: name.to_string(),

@@ -1,4 +1,4 @@
-//! How to connect to a cluster.
+//! Lists the hosts through which clients connect to a cluster.
 
 use quorate_domain::ClusterState;
 use quorate_pb::v1;

@@ -1,4 +1,4 @@
-//! A cluster at a glance.
+//! Converts cluster summaries and diagnoses to protobuf.
 
 use quorate_domain::doctor::{self, Diagnosis, Patient, Severity};
 use quorate_domain::glance::{self, Glance, Standing, Takeover};
@@ -8,7 +8,7 @@ use quorate_pb::v1;
 
 use super::history::close_reason;
 
-/// What the leader of the control plane sees of a cluster at a glance.
+/// Returns the summary of a cluster as the control plane leader sees it.
 pub fn glance(p: &Patient<'_>, findings: &[Finding]) -> v1::Glance {
     let said = glance::glance(p, findings);
     let next = successors(p.state, p.observations, p.now);
@@ -19,18 +19,18 @@ pub fn glance(p: &Patient<'_>, findings: &[Finding]) -> v1::Glance {
     }
 }
 
-/// The same by what was agreed on, where no leader is known.
+/// Returns the summary from the committed state alone, for when no leader is known.
 pub fn agreed_glance(state: &ClusterState) -> v1::Glance {
     told(&glance::agreed(state), state)
 }
 
-/// Brings clusters into the order in which somebody should look at them: the worst first.
+/// Sorts clusters by urgency, the most urgent first, and then by name.
 pub fn worst_first(clusters: &mut [v1::Cluster]) {
     let standing = |c: &v1::Cluster| c.glance.as_ref().map_or(0, |g| g.standing);
     clusters.sort_by(|a, b| standing(b).cmp(&standing(a)).then_with(|| a.name.cmp(&b.name)));
 }
 
-/// Something that is wrong with a cluster; with the control plane, where that is empty.
+/// Converts a finding about a cluster, or about the control plane if `cluster` is empty.
 pub fn diagnosis(cluster: &str, found: &Diagnosis) -> v1::Diagnosis {
     let severity = match found.severity {
         Severity::Warning => v1::Severity::Warning,

@@ -1,4 +1,4 @@
-//! Events: the typed form for programs, and one sentence for people.
+//! Converts history events to protobuf, each with a typed form and a human-readable sentence.
 
 use quorate_domain::event::{AtStake, Event, EventKind};
 use quorate_domain::state::{CloseReason, Outcome};
@@ -8,7 +8,6 @@ use v1::event::Kind;
 use super::spec::{changes_text, past_changes};
 use super::{lsn, operation, rescue, sync_config};
 
-/// An event of a cluster's history.
 pub fn event(event: &Event) -> v1::Event {
     v1::Event {
         id: event.id,
@@ -35,7 +34,7 @@ pub(super) fn close_reason(reason: CloseReason) -> v1::CloseReason {
     }
 }
 
-/// Why an epoch was closed, as a clause.
+/// Describes why an epoch was closed, as a clause.
 pub(super) fn close_text(reason: CloseReason) -> &'static str {
     match reason {
         CloseReason::Initial => "the first epoch is never led",

@@ -1,4 +1,4 @@
-//! Members and clusters that come and go.
+//! Converts cluster list entries, removed clusters and removed members to protobuf.
 
 use quorate_domain::clusters::RemovedCluster;
 use quorate_domain::membership::Removed;
@@ -10,7 +10,7 @@ fn count(n: usize) -> u32 {
     u32::try_from(n).unwrap_or(u32::MAX)
 }
 
-/// A cluster in short.
+/// Returns a cluster's entry for the cluster list.
 pub fn cluster_summary(name: &ClusterName, state: &ClusterState) -> v1::ClusterSummary {
     v1::ClusterSummary {
         name: name.to_string(),
@@ -22,7 +22,6 @@ pub fn cluster_summary(name: &ClusterName, state: &ClusterState) -> v1::ClusterS
     }
 }
 
-/// A cluster that was removed.
 pub fn removed_cluster(removed: &RemovedCluster) -> v1::RemovedCluster {
     v1::RemovedCluster {
         name: removed.name.to_string(),
@@ -36,7 +35,6 @@ pub fn removed_cluster(removed: &RemovedCluster) -> v1::RemovedCluster {
     }
 }
 
-/// A member that was removed.
 pub(super) fn removed_member(name: &MemberName, removed: &Removed) -> v1::RemovedMember {
     v1::RemovedMember {
         name: name.to_string(),

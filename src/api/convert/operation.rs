@@ -1,4 +1,4 @@
-//! Operations.
+//! Converts operations (switchover, restart and others) to protobuf.
 
 use quorate_domain::observation::Observations;
 use quorate_domain::operation::{self, Later};
@@ -9,8 +9,8 @@ use quorate_domain::state::{
 use quorate_pb::v1;
 use quorate_types::ClusterName;
 
-/// The operation of that number, under way, scheduled or ended; `None` where there is none or it
-/// is forgotten. `seen` is what its progress is told by, on the leader.
+/// Returns the running, scheduled or finished operation with this ID, or `None` if it is unknown or
+/// no longer retained. On the leader, the observations provide its progress.
 pub fn find_operation(
     cluster: &ClusterName,
     state: &ClusterState,
@@ -20,7 +20,7 @@ pub fn find_operation(
     operations(cluster, state, seen, true).into_iter().find(|o| o.id == id)
 }
 
-/// The operation that began last, of those under way; else the one that ended last.
+/// Returns the most recently started running operation, or else the last finished one.
 pub fn latest_operation(
     cluster: &ClusterName,
     state: &ClusterState,
@@ -30,7 +30,8 @@ pub fn latest_operation(
     latest.or_else(|| state.finished.back().map(|f| finished(cluster, state, f)))
 }
 
-/// All that are under way or scheduled, and with `ended` all that are remembered, by number.
+/// Returns the running and scheduled operations, ordered by ID. Optionally includes the retained
+/// finished ones.
 pub fn operations(
     cluster: &ClusterName,
     state: &ClusterState,
@@ -44,7 +45,7 @@ pub fn operations(
     all
 }
 
-/// Those that are to begin later.
+/// Returns the scheduled operations.
 pub(super) fn scheduled<'a>(
     cluster: &'a ClusterName,
     state: &'a ClusterState,
@@ -56,7 +57,7 @@ pub(super) fn scheduled<'a>(
     })
 }
 
-/// One that is under way, with its progress where that is known.
+/// Converts a running operation, with its progress if known.
 pub(super) fn under_way(
     cluster: &ClusterName,
     state: &ClusterState,
@@ -67,7 +68,6 @@ pub(super) fn under_way(
     v1::Operation { progress: progress.unwrap_or_default(), ..running(cluster, operation) }
 }
 
-/// A pause.
 pub(super) fn paused(paused: &Paused) -> v1::Paused {
     v1::Paused {
         by: paused.by.clone(),
@@ -76,7 +76,7 @@ pub(super) fn paused(paused: &Paused) -> v1::Paused {
     }
 }
 
-/// What an operation does, as messages tell it.
+/// An operation's kind and parameters, flattened into message fields.
 #[derive(Debug, Default)]
 pub(super) struct Kind {
     pub(super) kind: v1::OperationKind,
@@ -130,7 +130,7 @@ pub(super) fn kind(kind: &OperationKind) -> Kind {
     }
 }
 
-/// State, new primary and reason of a failure.
+/// Returns the state, the new primary and the failure reason.
 pub(super) fn outcome(outcome: &Outcome) -> (v1::OperationState, String, String) {
     match outcome {
         Outcome::Done { primary } => (v1::OperationState::Done, primary.to_string(), String::new()),
@@ -142,7 +142,7 @@ pub(super) fn outcome(outcome: &Outcome) -> (v1::OperationState, String, String)
     }
 }
 
-/// Why an operation failed, in the words of its event.
+/// Returns the failure reason as its history event words it.
 pub(super) fn failed(why: &str) -> String {
     match operation::instead(why) {
         Some((primary, target)) => format!("{primary} became primary instead of {target}"),

@@ -1,4 +1,4 @@
-//! A recovery of the control plane: its events, typed and as sentences.
+//! Converts the events of a control plane recovery to typed messages and sentences.
 
 use quorate_domain::event::EventKind;
 use quorate_domain::rescue::Source;
@@ -13,7 +13,7 @@ fn name(source: Source) -> &'static str {
     }
 }
 
-/// The typed form; `None` where it is no event of a recovery.
+/// Returns the typed form, or `None` if the event is not part of a recovery.
 pub(super) fn kind(kind: &EventKind) -> Option<Kind> {
     Some(match kind {
         EventKind::ControlPlaneRecovered {
@@ -44,7 +44,7 @@ pub(super) fn kind(kind: &EventKind) -> Option<Kind> {
     })
 }
 
-/// One sentence.
+/// Describes a recovery event in one sentence.
 pub(super) fn text(kind: &EventKind) -> String {
     match kind {
         EventKind::ControlPlaneRecovered {

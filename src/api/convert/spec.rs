@@ -1,4 +1,4 @@
-//! The specification: from the domain and back.
+//! Converts the cluster configuration (`ClusterSpec`) to and from protobuf.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ pub(super) fn mode(mode: SynchronousMode) -> v1::SyncMode {
     }
 }
 
-/// A specification without what never changes.
+/// Converts a spec, omitting its immutable options.
 pub fn spec(spec: &ClusterSpec) -> v1::ClusterSpec {
     let role = |r: &RoleSpec| v1::RoleSpec {
         name: r.name.clone(),
@@ -56,8 +56,9 @@ pub fn spec(spec: &ClusterSpec) -> v1::ClusterSpec {
     }
 }
 
-/// The configuration that a caller asks for. Immutable options, and optional fields that an older client does not
-/// send, keep their values from `now`. An error names the field, its value, and what is wrong.
+/// Parses the configuration that a caller requests. Immutable options, and optional fields that an
+/// older client does not send, keep their values from `now`. An error names the field, its value,
+/// and what is wrong.
 pub fn spec_from(
     asked: v1::ClusterSpec,
     now: &ClusterSpec,
@@ -113,7 +114,7 @@ pub fn spec_from(
     })
 }
 
-/// One difference. The catalogue tells whether it waits for a restart.
+/// Converts one change. The settings catalog tells whether it needs a restart.
 pub fn spec_change(change: &SpecChange, catalogue: Option<&Catalogue>) -> v1::SpecChange {
     let parameter = change.key.strip_prefix("parameters.");
     let restart = parameter.and_then(|name| catalogue?.needs_restart(name));
@@ -125,12 +126,11 @@ pub fn spec_change(change: &SpecChange, catalogue: Option<&Catalogue>) -> v1::Sp
     }
 }
 
-/// Changes that a history tells of.
+/// Converts changes recorded in the history.
 pub(super) fn past_changes(changes: &[SpecChange]) -> Vec<v1::SpecChange> {
     changes.iter().map(|change| spec_change(&change.shown(), None)).collect()
 }
 
-/// One revision.
 pub fn spec_revision(revision: &SpecRevision) -> v1::SpecRevision {
     v1::SpecRevision {
         revision: revision.revision,
@@ -161,7 +161,7 @@ pub(super) fn refused(refused: &RefusedSpec) -> v1::RefusedSpec {
     }
 }
 
-/// How far each registered member is with the specification in force.
+/// Returns each registered member's progress in applying the current spec.
 pub fn member_settings(state: &ClusterState, seen: &Observations) -> Vec<v1::MemberSettings> {
     let of = |member: &quorate_types::MemberName| {
         let report = seen.members.get(member).map(|o| &o.report.settings);
@@ -175,7 +175,7 @@ pub fn member_settings(state: &ClusterState, seen: &Observations) -> Vec<v1::Mem
     state.members.keys().map(of).collect()
 }
 
-/// Changes in one line, for people.
+/// Formats changes as one human-readable line.
 pub(super) fn changes_text(changes: &[SpecChange], more: u64) -> String {
     let one = |change: &SpecChange| match (&change.old, &change.new) {
         (None, Some(new)) => format!("{} = {new} added", change.key),

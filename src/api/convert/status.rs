@@ -1,4 +1,4 @@
-//! The status of a cluster: what was agreed on, joined with what the leader has seen.
+//! Builds a cluster's status from the committed state and the leader's observations.
 
 use std::time::Duration;
 
@@ -17,29 +17,29 @@ use quorate_types::{BootTime, ClusterName, Epoch, Lsn, MemberName, WallMillis};
 use super::history::{close_reason, close_text};
 use super::{lsn, millis, operation, sync_config};
 
-/// What the leader has seen of one cluster. Other nodes have none.
+/// The leader's live view of one cluster. Other nodes have none.
 #[derive(Debug, Clone, Copy)]
 pub struct Seen<'a> {
-    /// The reports.
+    /// The members' latest reports.
     pub observations: &'a Observations,
-    /// Time since the leader acknowledged a renewal; `None` where it did not yet.
+    /// Time since the leader last acknowledged a lease renewal, or `None` if it has not yet.
     pub lease_age: Option<Duration>,
-    /// The leader's clock, by which the reports carry their time.
+    /// The leader's monotonic clock, which also timestamps the reports.
     pub now: BootTime,
-    /// Its wall clock at that time.
+    /// The leader's wall clock at the same moment.
     pub wall: WallMillis,
 }
 
 impl<'a> Seen<'a> {
-    /// What is the case now, by that.
+    /// Combines the observations with the committed state.
     pub fn present(self, state: &'a ClusterState) -> Present<'a> {
         let Self { observations, lease_age, now, .. } = self;
         Present { state, observations, lease_age, now }
     }
 }
 
-/// The status of a cluster. Without `seen` it holds what was agreed on, and says of everything
-/// else that it is not known.
+/// Returns the status of a cluster. Without the leader's view it contains only the committed state,
+/// and everything else is reported as unknown.
 pub fn cluster(name: &ClusterName, state: &ClusterState, seen: Option<Seen<'_>>) -> v1::Cluster {
     let present = seen.map(|s| s.present(state));
     let primary = present.and_then(|p| p.primary_view());
@@ -52,7 +52,7 @@ pub fn cluster(name: &ClusterName, state: &ClusterState, seen: Option<Seen<'_>>)
         }
     });
     let members: Vec<v1::Member> = members.collect();
-    // The last is the one that the primary runs with.
+    // The primary runs with the last configuration.
     let commits = present.and_then(|p| p.commits());
     let syncs = state.syncs.iter().map(|config| {
         let streaming = commits.filter(|c| c.config == config).map(|c| c.streaming);
@@ -107,7 +107,8 @@ fn standby_cluster(standby: &StandbyCluster<'_>) -> v1::StandbyCluster {
     }
 }
 
-/// The rules of the most advanced member that serves reads. They come from the repository, not from this control plane.
+/// Returns the `pg_hba.conf` rules of the most advanced member that serves reads. They come from
+/// the repository, not from this control plane.
 fn standby_rules(standby: &StandbyCluster<'_>) -> Option<v1::HostRules> {
     let serving = standby.following.iter().filter(|(_, state)| state.serves_reads);
     match serving.max_by_key(|(_, state)| state.replayed) {
@@ -116,7 +117,8 @@ fn standby_rules(standby: &StandbyCluster<'_>) -> Option<v1::HostRules> {
     }
 }
 
-/// A member of a standby cluster. Its agent reports it as down, since the backup process runs its server.
+/// Adjusts the status of a standby cluster member. Its agent reports it as down, because the backup
+/// process runs its server.
 fn following(member: v1::Member, state: &Following) -> v1::Member {
     let Following { streaming, serves_reads, lag_ms, .. } = *state;
     v1::Member {
@@ -148,9 +150,9 @@ fn backups(seen: Seen<'_>) -> Option<v1::Backups> {
     })
 }
 
-/// `primary` is what the leader sees of the primary, where it does.
+/// Returns the failsafe state. `primary` is the leader's view of the primary, if it has one.
 fn failsafe(state: &ClusterState, primary: Option<&PrimaryView>) -> v1::Failsafe {
-    // What was granted counts: a change of the specification holds from the next epoch on.
+    // The grant decides, because a spec change takes effect only in the next epoch.
     match state.open_tenure() {
         Some(t) if t.failsafe && primary.is_some_and(|p| p.failsafe) => v1::Failsafe::Active,
         Some(t) if t.failsafe => v1::Failsafe::Armed,
@@ -208,13 +210,13 @@ fn upstream(condition: &Condition) -> String {
     }
 }
 
-/// Where a cluster stands now, in one sentence.
+/// Describes the cluster's current status in one sentence.
 pub fn standing(state: &ClusterState, present: Option<Present<'_>>) -> String {
     let standby = present.as_ref().and_then(StandbyCluster::of).map(|standby| standby.summary());
     standby.or_else(|| present?.standing()).unwrap_or_else(|| summary(state))
 }
 
-/// Where a cluster stands by what was agreed on, in one sentence.
+/// Describes the cluster's committed state in one sentence.
 pub fn summary(state: &ClusterState) -> String {
     match &state.phase {
         Phase::AwaitingMembers => {
@@ -256,7 +258,7 @@ fn member(
     state: &ClusterState,
     present: Option<Present<'_>>,
 ) -> v1::Member {
-    // Whether commits wait is known of a primary that reports, and of no other.
+    // Only a primary that is reporting can tell whether commits are waiting.
     let held = state.alarms.get(name).into_iter().flatten();
     let alarms = held.filter(|a| a.code != AlarmCode::CommitsWait);
     let agreed = v1::Member {
@@ -298,7 +300,7 @@ fn member(
         false => agreed.alarms.clone(),
     };
     let commits_wait = present.commits_wait(name, Duration::ZERO);
-    // What an alarm says as well is said once.
+    // Omit problems that an alarm already reports.
     let told = |text: &&String| !report.alarms.iter().any(|a| a.text == **text);
     let primary = present.primary_view();
     let progress = primary.and_then(|p| p.standbys.get(name));
@@ -335,7 +337,7 @@ fn member(
     }
 }
 
-/// What the agreed state wants a member to be.
+/// Returns the role that the committed state requires of a member.
 fn wanted(state: &ClusterState, name: &MemberName) -> MemberRole {
     match desired(state, name) {
         Desired::Bootstrap | Desired::Adopt { .. } => MemberRole::Initialising,
@@ -363,7 +365,7 @@ fn role(name: &MemberName, condition: &Condition, state: &ClusterState) -> Membe
     }
 }
 
-/// The role of a member that is not on the way to be primary, or from it.
+/// Returns the role of a member that is not being promoted or demoted.
 fn role_of(condition: &Condition) -> MemberRole {
     match condition {
         Condition::Unknown => MemberRole::Unknown,
@@ -380,8 +382,8 @@ fn role_of(condition: &Condition) -> MemberRole {
     }
 }
 
-/// What a member was doing that is silent now, by its own last word: what was agreed on since then
-/// says nothing of that moment.
+/// Returns the role in the last report of an unreachable member. Later committed state does not
+/// apply to that moment.
 fn last_role(condition: &Condition) -> MemberRole {
     match condition {
         Condition::Primary(PrimaryView {
@@ -392,7 +394,7 @@ fn last_role(condition: &Condition) -> MemberRole {
     }
 }
 
-/// Where a member stands in the log.
+/// A member's WAL position.
 #[derive(Default)]
 struct Position {
     epoch: Epoch,

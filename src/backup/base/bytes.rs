@@ -1,6 +1,6 @@
-//! Numbers and texts in as few bytes as they need.
+//! Variable-length integer encoding (LEB128) for packs.
 
-/// Appends a number: seven bits a byte, the lowest first.
+/// Appends a varint: seven bits per byte, least significant first.
 pub fn put(to: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         to.push(number as u8 | 0x80);
@@ -9,18 +9,18 @@ pub fn put(to: &mut Vec<u8>, mut number: u64) {
     to.push(number as u8);
 }
 
-/// What is left to be read.
+/// Cursor over the unread bytes.
 pub struct Reader<'a>(pub &'a [u8]);
 
 impl<'a> Reader<'a> {
-    /// The next bytes.
+    /// Reads `count` bytes.
     pub fn take(&mut self, count: usize) -> Option<&'a [u8]> {
         let (taken, rest) = self.0.split_at_checked(count)?;
         self.0 = rest;
         Some(taken)
     }
 
-    /// The next number, if it fits.
+    /// Reads a varint, if it fits into `T`.
     pub fn number<T: TryFrom<u64>>(&mut self) -> Option<T> {
         let mut number = 0;
         for shift in (0..64).step_by(7) {
@@ -33,7 +33,8 @@ impl<'a> Reader<'a> {
         None
     }
 
-    /// How much of something follows. Each takes a byte at least, so more than are left is no length.
+    /// Reads an element count. Each element takes at least one byte, so a count above the remaining
+    /// length is invalid.
     pub fn length(&mut self) -> Option<usize> {
         self.number().filter(|length| *length <= self.0.len())
     }

@@ -1,11 +1,12 @@
-//! The files of the previous backup, by name. It stays in memory for a whole backup, so it is
-//! three flat arrays: a map with an allocation for each name and list takes three times as much.
+//! Compact index of the previous backup's files, by name.
+//!
+//! It stays in memory for a whole backup, so it uses three flat arrays. A map with one allocation
+//! per name and list takes three times as much memory.
 
 use std::ops::Range;
 
 use super::manifest::{Name, Place, Seen};
 
-/// One file.
 pub(super) struct File<'a> {
     pub parts: &'a [Option<Place>],
     pub bytes: u64,

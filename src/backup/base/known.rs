@@ -1,4 +1,4 @@
-//! What sites have already: the parts of the last backup, and those of one that was interrupted after it.
+//! Deduplication index: the parts stored by the last backup and by any interrupted backup after it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,32 +11,31 @@ use super::manifest::{Backups, Kind, Manifest, Name, Pack, Place, Seen};
 use super::pack::{self, Contents};
 use crate::{Error, Seal, Sites};
 
-/// How many packs of an interrupted backup are asked at a time.
+/// Number of packs of an interrupted backup that are read concurrently.
 const ASKED: usize = 8;
-/// How many contents of packs are kept in memory.
+/// Number of pack tables of contents kept in memory.
 const SHELF: usize = 12;
 
-/// What is there already.
+/// Locations of the file parts that the repositories already have.
 #[derive(Default)]
 pub struct Known {
     /// The files of the newest backup.
     files: Files,
-    /// Parts that an interrupted backup has written since, by file and number.
+    /// Parts that an interrupted backup has written since, by file and part index.
     newer: BTreeMap<Name, BTreeMap<u32, Place>>,
-    /// The name of the newest backup, if there is one.
+    /// ID of the newest backup, if there is one.
     pub newest: Option<String>,
 }
 
-/// All packs that are known, each by a number.
+/// All known packs, each identified by an index.
 #[derive(Default)]
 pub struct Packs {
-    /// The packs.
     pub all: Vec<Pack>,
     numbers: BTreeMap<String, u32>,
 }
 
 impl Packs {
-    /// The number of a pack. One that is new has no length yet.
+    /// Returns the index of a pack, adding it with length 0 if it is new.
     pub fn number(&mut self, id: &str) -> u32 {
         if let Some(number) = self.numbers.get(id) {
             return *number;
@@ -47,7 +46,7 @@ impl Packs {
         number
     }
 
-    /// Says what a pack turned out to be.
+    /// Records the length, table of contents offset and dependencies of the first pack in `packs`.
     pub fn describe(&mut self, packs: &[String], bytes: u64, contents: Option<u64>) {
         let needs: Vec<u32> = packs.iter().map(|id| self.number(id)).collect();
         if let [own, others @ ..] = &needs[..] {
@@ -58,7 +57,8 @@ impl Packs {
 }
 
 impl Known {
-    /// Asks the sites. What cannot be read counts as not there: it is written once more.
+    /// Builds the index from the repositories. Unreadable data counts as absent and is uploaded
+    /// again.
     pub async fn find(sites: &Sites, seal: &Seal) -> Result<(Self, Packs), Error> {
         let (mut known, mut packs) = (Self::default(), Packs::default());
         let mut there = pack::list(sites).await?;
@@ -104,7 +104,7 @@ impl Known {
         Ok((known, packs))
     }
 
-    /// The parts of a backup whose packs are all there.
+    /// Indexes those parts of a backup whose packs all exist.
     fn take(&mut self, manifest: Manifest, there: &BTreeMap<String, u64>, packs: &mut Packs) {
         for pack in &manifest.list.packs {
             packs.number(&pack.id);
@@ -115,7 +115,7 @@ impl Known {
         };
         let whole = |nth: u32| is_there(&nth) && packs.all[nth as usize].needs.iter().all(is_there);
         let whole: Vec<bool> = (0..packs.all.len() as u32).map(whole).collect();
-        // A file that is not read keeps its damaged pages, and nobody would count them.
+        // A skipped file would keep its damaged pages without their being reported.
         let is_good = manifest.summary.is_good();
         self.files = Files::with_capacity(manifest.list.entries.len());
         for entry in manifest.list.entries {
@@ -132,7 +132,7 @@ impl Known {
         self.files.sort();
     }
 
-    /// The parts that a pack has.
+    /// Indexes the parts in a pack.
     fn add(&mut self, contents: &Contents, pack: u32) {
         for nth in 0..contents.len() {
             let Ok(part) = contents.part(nth) else { continue };
@@ -140,18 +140,18 @@ impl Known {
         }
     }
 
-    /// Has everything written once more.
+    /// Clears the index, so that everything is uploaded again.
     pub fn forget(&mut self) {
         (self.files, self.newer) = Default::default();
     }
 
-    /// Where a part of a file is, as it was last.
+    /// Returns the location of the latest stored version of a file part.
     pub fn part(&self, path: &Name, nth: usize) -> Option<Place> {
         let newer = self.newer.get(path).and_then(|parts| parts.get(&u32::try_from(nth).ok()?));
         newer.copied().or_else(|| self.files.get(path)?.parts.get(nth).copied().flatten())
     }
 
-    /// All parts of a file that nobody has written to since.
+    /// Returns all parts of a file that has not been modified since the last backup.
     pub fn unchanged(
         &self,
         path: &Name,
@@ -164,12 +164,12 @@ impl Known {
     }
 }
 
-/// The contents of packs that were asked for last.
+/// Cache of the most recently loaded pack tables of contents.
 #[derive(Default)]
 pub struct Shelf(Mutex<Vec<(String, Arc<Contents>)>>);
 
 impl Shelf {
-    /// The contents of a pack.
+    /// Returns a pack's table of contents, loading it if needed.
     pub async fn get(
         &self,
         sites: &Sites,

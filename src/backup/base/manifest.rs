@@ -1,4 +1,5 @@
-//! The complete list of one backup. It is written last: a backup without one is none.
+//! The backup manifest: the complete list of a backup's files and packs. It is written last, and a
+//! backup does not exist without it.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -14,57 +15,58 @@ use serde::{Deserialize, Serialize};
 use super::pack;
 use crate::{Error, Object, Seal, Sites};
 
-/// Most bytes of a summary, and of a list, before compression.
+/// Maximum uncompressed sizes of a summary and of a file list.
 const SUMMARY_BYTES_MAX: usize = 1 << 20;
 const LIST_BYTES_MAX: usize = 1 << 30;
-/// Enough for a summary in one reading.
+/// Size of the first read of a manifest, which usually covers the summary.
 const BEGIN: u64 = 16 << 10;
-/// How many summaries are asked for at a time.
+/// Number of summaries that are read concurrently.
 const ASKED: usize = 16;
 
-/// What there is to know of a backup without its files.
+/// Metadata of a backup, without its file list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
-    /// Its name. Newer ones sort last.
+    /// Backup ID. Newer IDs sort last.
     pub id: String,
-    /// What it was called by whoever ordered it.
+    /// Label given by the requester.
     pub label: String,
     /// The cluster's system identifier.
     pub system: SystemId,
     /// PostgreSQL's version, such as 150013.
     pub version: u32,
-    /// Whether it was taken from a standby.
+    /// Whether the backup was taken from a standby.
     pub standby: bool,
-    /// The timeline that it began on.
+    /// Timeline at the start of the backup.
     pub timeline: Timeline,
-    /// The log is needed from here on.
+    /// First LSN that a restore needs.
     pub start: Lsn,
-    /// The timeline that it ended on: another one where a standby followed a takeover.
+    /// Timeline at the end of the backup. It differs if a standby followed a failover.
     pub stop_timeline: Timeline,
-    /// It is consistent from here on.
+    /// LSN from which the backup is consistent.
     pub stop: Lsn,
-    /// When it began, by PostgreSQL's clock.
+    /// Start time, by PostgreSQL's clock.
     pub began: WallMillis,
-    /// When it ended. What was committed later can be reached from it.
+    /// End time. Later commits can be recovered from this backup.
     pub ended: WallMillis,
-    /// Transactions from this one on began after it.
+    /// First transaction ID assigned after the backup.
     pub next_xid: u64,
-    /// Bytes of its files.
+    /// Total size of the files.
     pub data_bytes: u64,
-    /// Bytes that it added to each site.
+    /// Bytes that the backup added to each repository.
     pub new_bytes: u64,
-    /// Pages whose checksum is wrong, the first few by name. It can be restored, and is no good backup.
+    /// The first few pages with a wrong checksum. Such a backup can be restored, but does not count
+    /// as good.
     #[serde(default)]
     pub damaged: Vec<String>,
 }
 
 impl Summary {
-    /// Whether all pages were as they should be.
+    /// Checks that no page had a wrong checksum.
     pub fn is_good(&self) -> bool {
         self.damaged.is_empty()
     }
 
-    /// What is wrong with its pages and what to do about it, for people.
+    /// Describes the checksum failures and the remedy, for display.
     pub fn damage(&self) -> Option<String> {
         const NAMED: usize = 3;
         let pages = self.damaged.iter().take(NAMED).cloned().reduce(|a, b| format!("{a}, {b}"))?;
@@ -78,7 +80,7 @@ impl Summary {
     }
 }
 
-/// A name of a file. Most are text.
+/// A file path as raw bytes. Serialized as text if it is valid UTF-8.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(from = "Written", into = "Written")]
 pub struct Name(pub Vec<u8>);
@@ -106,17 +108,15 @@ impl From<Name> for Written {
 }
 
 impl Name {
-    /// Of this path.
     pub fn of(path: &Path) -> Self {
         Self(path.as_os_str().as_bytes().to_vec())
     }
 
-    /// As a path.
     pub fn path(&self) -> &Path {
         Path::new(OsStr::from_bytes(&self.0))
     }
 
-    /// Whether it leads to something below the directory that it is relative to.
+    /// Checks that the path stays below the directory that it is relative to.
     pub fn is_below(&self) -> bool {
         let mut parts = self.path().components();
         !self.0.is_empty() && parts.all(|part| matches!(part, Component::Normal(_)))
@@ -126,64 +126,60 @@ impl Name {
 /// A pack that a backup needs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pack {
-    /// Its name.
     pub id: String,
-    /// Its length.
+    /// Size of the pack object.
     pub bytes: u64,
-    /// Where its contents begin, where the backup needs those.
+    /// Offset of the table of contents, if the backup needs it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub contents: Option<u64>,
-    /// The packs that its lists refer to, by their numbers in the manifest.
+    /// The packs that its block lists refer to, by index in the manifest.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub needs: Vec<u32>,
 }
 
-/// Where the list of a part is: in which pack, and the how many-th there.
+/// Location of a part's block list: the pack index and the part index within that pack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Place(pub u32, pub u32);
 
-/// What a file was like before it was read: PostgreSQL has not written to one that is still like that.
+/// File metadata taken before the file was read. A file with the same values has not been written
+/// since.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seen {
-    /// When its content and when anything of it changed last, in nanoseconds.
+    /// `mtime` and `ctime` in nanoseconds.
     pub changed: (i64, i64),
-    /// Its number in its file system.
     pub inode: u64,
 }
 
-/// What an entry is.
+/// Type of a manifest entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {
-    /// A directory.
     Directory,
-    /// A link that is no tablespace.
+    /// A symbolic link that is not a tablespace.
     Link(Name),
-    /// A file.
     File {
-        /// Its length.
         bytes: u64,
-        /// Its parts in their order. One that the file had no more when it was read has none: zeroes.
+        /// The file's parts in order. A part that was truncated away before it was read is `None`
+        /// and stands for zeros.
         parts: Vec<Option<Place>>,
-        /// What it was like, if it had not changed for long.
+        /// Metadata for change detection, if the file had been unmodified for long enough.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         seen: Option<Seen>,
     },
 }
 
-/// A file, a directory or a link.
+/// A file, directory or symbolic link in a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// Relative to the data directory; what is in a tablespace is below `pg_tblspc`.
+    /// Path relative to the data directory. Tablespace contents are below `pg_tblspc`.
     pub path: Name,
-    /// Who may do what with it.
+    /// Permission bits.
     pub mode: u32,
-    /// What it is.
     pub kind: Kind,
 }
 
 impl Entry {
-    /// How long it is, if it is a file.
+    /// Returns the file size, or 0 for other entries.
     pub fn bytes(&self) -> u64 {
         match self.kind {
             Kind::File { bytes, .. } => bytes,
@@ -192,31 +188,29 @@ impl Entry {
     }
 }
 
-/// The complete list of one backup.
+/// The summary and the file list of one backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Manifest {
-    /// What there is to know without it.
     pub summary: Summary,
-    /// The rest.
     pub list: List,
 }
 
-/// What a backup has.
+/// The files and packs of a backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct List {
     /// The content of `backup_label`.
     pub label: String,
-    /// Who may do what with the data directory itself.
+    /// Permission bits of the data directory itself.
     pub mode: u32,
-    /// Where tablespaces were, by their numbers.
+    /// Original tablespace locations, by OID.
     pub tablespaces: BTreeMap<u32, Name>,
-    /// All packs that it needs.
+    /// All packs that the backup needs.
     pub packs: Vec<Pack>,
-    /// Everything in the data directory: directories before what is in them.
+    /// All entries of the data directory, each directory before its contents.
     pub entries: Vec<Entry>,
 }
 
-/// The name of a backup among objects.
+/// Returns the object name of a backup's manifest.
 fn name(id: &str) -> String {
     format!("backup/{id}")
 }
@@ -230,10 +224,10 @@ fn damaged(id: &str, why: impl ToString) -> Error {
 }
 
 impl Manifest {
-    /// Writes it: from now on the backup is there.
+    /// Writes the manifest, which completes the backup.
     ///
     /// # Errors
-    /// Too few sites have it.
+    /// Too few repositories stored it.
     pub async fn create(&self, sites: &Sites, seal: &Seal) -> Result<(), Error> {
         let id = &self.summary.id;
         let json = |value: serde_json::Result<Vec<u8>>| value.expect("these types can be written");
@@ -244,16 +238,16 @@ impl Manifest {
         sites.create(&name(id), Bytes::from(object)).await
     }
 
-    /// Reads the one of this backup; `None` if no site has it.
+    /// Reads a backup's manifest. Returns `None` if no repository has it.
     ///
     /// # Errors
-    /// It is not known whether it is there, or it cannot be read.
+    /// Its existence cannot be determined, or it cannot be read.
     pub async fn read(sites: &Sites, seal: &Seal, id: &str) -> Result<Option<Self>, Error> {
         Ok(read(sites, seal, id).await?.map(|(summary, list)| Self { summary, list }))
     }
 }
 
-/// The summary of a backup, and as much of its list as `L` has.
+/// Reads a backup's summary and the fields of its file list that `L` declares.
 async fn read<L: DeserializeOwned>(
     sites: &Sites,
     seal: &Seal,
@@ -274,13 +268,13 @@ pub(crate) fn open_packs(seal: &Seal, id: &str, object: &[u8]) -> Result<Vec<Pac
     open(seal, id, object).map(|(_, Packs { packs })| packs)
 }
 
-/// A list without its files, which are nearly all of it.
+/// The file list without its entries, which make up nearly all of it.
 #[derive(Deserialize)]
 struct Packs {
     packs: Vec<Pack>,
 }
 
-/// A summary, and what comes after it.
+/// Splits a manifest object into the encrypted summary and the rest.
 fn split(object: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, rest) = object.split_first_chunk::<4>()?;
     rest.split_at_checked(u32::from_le_bytes(*length) as usize)
@@ -291,10 +285,11 @@ fn open_summary(seal: &Seal, id: &str, sealed: &[u8]) -> Result<Summary, Error> 
     serde_json::from_slice(&summary).map_err(|error| damaged(id, error))
 }
 
-/// The names of all objects that a backup needs, itself among them; `None` if no site has it.
+/// Returns the names of all objects that a backup needs, including its manifest, or `None` if no
+/// repository has the backup.
 ///
 /// # Errors
-/// It is not known whether it is there, or it cannot be read.
+/// Its existence cannot be determined, or it cannot be read.
 pub async fn needs(sites: &Sites, seal: &Seal, id: &str) -> Result<Option<Vec<String>>, Error> {
     let names = |(_, Packs { packs })| {
         packs.iter().map(|pack| pack::name(&pack.id)).chain([name(id)]).collect()
@@ -302,10 +297,11 @@ pub async fn needs(sites: &Sites, seal: &Seal, id: &str) -> Result<Option<Vec<St
     Ok(read(sites, seal, id).await?.map(names))
 }
 
-/// An object that a backup needs, and that no site has as it was written; `None` if all are there.
+/// Returns an object that a backup needs and that no repository has with the right size, or `None`
+/// if all exist.
 ///
 /// # Errors
-/// Not every site says what it has, or the backup cannot be read.
+/// A repository cannot be listed, or the backup cannot be read.
 pub async fn lacks(sites: &Sites, seal: &Seal, id: &str) -> Result<Option<String>, Error> {
     let Some((_, Packs { packs })) = read(sites, seal, id).await? else {
         return Ok(Some(name(id)));
@@ -316,30 +312,30 @@ pub async fn lacks(sites: &Sites, seal: &Seal, id: &str) -> Result<Option<String
     Ok(packs.find(|(name, bytes)| there.get(name) != Some(bytes)).map(|(name, _)| name))
 }
 
-/// The backups that are there.
+/// The backups in the repositories.
 #[derive(Debug, Default)]
 pub struct Backups {
-    /// Those that can be read, oldest first.
+    /// Readable backups, oldest first.
     pub readable: Vec<Summary>,
-    /// Why others cannot. What they need is not known.
+    /// Errors of the unreadable backups. The objects that they need are unknown.
     pub unreadable: Vec<Error>,
 }
 
 impl Backups {
-    /// The one that ended last.
+    /// Returns the backup that finished last.
     pub fn newest(&self) -> Option<&Summary> {
         self.readable.iter().max_by_key(|backup| backup.ended)
     }
 
-    /// Reads the summaries of all. One that is removed meanwhile is none.
+    /// Reads the summaries of all backups, skipping any that are deleted meanwhile.
     ///
     /// # Errors
-    /// It is not known what is there.
+    /// The repositories cannot be listed or read.
     pub async fn read(sites: &Sites, seal: &Seal) -> Result<Self, Error> {
         let mut found = Self::default();
         let objects = match sites.list("backup", "").await {
             Ok(objects) => objects,
-            // Two sites have the same backups sooner or later.
+            // Repositories eventually have the same backups, so the reachable ones suffice.
             Err(error) => match sites.answering().await {
                 Ok((answering, _)) => answering.list("backup", "").await?,
                 Err(_) => return Err(error),
@@ -373,7 +369,7 @@ async fn read_summary(
     if let Some(Some(summary)) = begin {
         return Ok(Some(summary));
     }
-    // It is longer than most.
+    // The summary is longer than the first read.
     let whole = |all| open(all)?.ok_or_else(|| damaged(id, "it is too short"));
     sites.read_as(&object.name, None, whole).await
 }

@@ -1,17 +1,17 @@
-//! How fast, and before whom, a backup works.
+//! Rate limiting and progress counters of backups.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How far something is. Whoever wants to know looks at it now and then.
+/// Progress counters that observers poll.
 #[derive(Debug, Default)]
 pub struct Progress {
-    /// Bytes that are done.
+    /// Bytes processed.
     pub done: AtomicU64,
-    /// Bytes to do; 0 until that is known.
+    /// Total bytes, or 0 until known.
     pub total: AtomicU64,
-    /// Counts work that has no bytes: files that were made or synced.
+    /// Count of work that has no size: files created or synced.
     pub steps: AtomicU64,
 }
 
@@ -20,20 +20,20 @@ impl Progress {
         self.steps.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// So much more is done.
+    /// Adds processed bytes.
     pub(crate) fn add(&self, bytes: u64) {
         self.done.fetch_add(bytes, Ordering::Relaxed);
     }
 }
 
-/// Lets so many bytes a second through, whoever asks.
+/// Limits the combined read rate of all threads.
 pub struct Pace {
     bytes_per_second: Option<u64>,
     free_from: Mutex<Instant>,
 }
 
 impl Pace {
-    /// Without a limit if there is none.
+    /// Creates a limiter. `None` means unlimited.
     pub fn new(bytes_per_second: Option<u64>) -> Self {
         Self { bytes_per_second, free_from: Mutex::new(Instant::now()) }
     }

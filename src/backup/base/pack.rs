@@ -1,6 +1,7 @@
-//! Packs: objects with the blocks that are new, and with lists of the parts that have them.
+//! Packs: objects that hold new blocks and the block lists of the parts that contain them.
 //!
-//! A pack says itself what it has. So what an interrupted backup has written is found again without a list of it.
+//! Each pack has its own table of contents, so the uploads of an interrupted backup can be reused
+//! without a manifest.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -12,62 +13,61 @@ use super::bytes::{Reader, put};
 use super::part::{Frame, PART, Part};
 use crate::{Error, Seal, Sites};
 
-/// A pack is closed from this length on.
+/// Size at which a pack is closed.
 const PACK_BYTES: usize = 6 << 20;
-/// Or where it has so much of files: what is in no pack yet is done once more after an interruption.
+/// Amount of file data at which a pack is closed. Data that is in no pack yet is processed again
+/// after an interruption.
 const PLAIN_BYTES: usize = 64 << 20;
-/// Or where its lists have this length: they are kept in memory to compare with.
+/// Size of the block lists at which a pack is closed. They are kept in memory for comparison.
 const LISTS_BYTES: usize = 1 << 20;
-/// Most bytes of the contents of a pack.
+/// Maximum size of a pack's table of contents.
 const CONTENTS_BYTES_MAX: usize = 8 << 20;
-/// The last bytes of a pack say where its contents begin.
+/// Size of the trailer, which holds the offset of the table of contents.
 const TAIL: usize = 8;
 
-/// The name of a pack among objects.
+/// Returns the object name of a pack.
 pub fn name(id: &str) -> String {
     format!("pack/{id}")
 }
 
-/// What a frame is sealed as.
+/// Returns the name under which a frame is encrypted.
 fn frame_name(id: &str, at: u32) -> String {
     format!("pack/{id}@{at}")
 }
 
-/// What the contents of a pack are sealed as.
+/// Returns the name under which a pack's table of contents is encrypted.
 fn contents_name(id: &str) -> String {
     format!("pack/{id}@contents")
 }
 
-/// A pack that is being written.
+/// Builds a pack in memory.
 pub struct Writer<'a> {
     seal: &'a Seal,
     bytes: Vec<u8>,
-    /// This pack and all others that its lists refer to.
+    /// This pack, followed by all others that its block lists refer to.
     packs: Vec<String>,
     lists: Vec<u8>,
     lengths: Vec<usize>,
-    /// Bytes of the parts that it has.
+    /// Uncompressed size of its parts.
     plain: usize,
 }
 
-/// A pack that is whole.
+/// A finished pack.
 pub struct Written {
-    /// The packs that its lists refer to, itself first.
+    /// The packs that its block lists refer to, itself first.
     pub packs: Vec<String>,
-    /// Where its contents begin.
+    /// Offset of the table of contents.
     pub contents: u64,
-    /// All of it.
     pub bytes: Bytes,
 }
 
 impl<'a> Writer<'a> {
-    /// An empty one.
     pub fn new(seal: &'a Seal, id: String) -> Self {
         let bytes = Vec::with_capacity(PACK_BYTES + PART);
         Self { seal, bytes, packs: vec![id], lists: Vec::new(), lengths: Vec::new(), plain: 0 }
     }
 
-    /// Adds some blocks.
+    /// Compresses and encrypts blocks, and appends them as one frame.
     pub fn frame(&mut self, plain: &[u8]) -> Frame {
         let at = u32::try_from(self.bytes.len()).expect("a pack is closed long before");
         let sealed = self.seal.close(&frame_name(&self.packs[0], at), plain);
@@ -75,7 +75,7 @@ impl<'a> Writer<'a> {
         Frame { pack: 0, at, bytes: u32::try_from(sealed.len()).expect("a frame is small") }
     }
 
-    /// The number by which lists of this pack refer to another one.
+    /// Returns the index by which this pack's block lists refer to another pack.
     pub fn number(&mut self, id: &str) -> u32 {
         let known = self.packs.iter().position(|known| known == id);
         let number = known.unwrap_or_else(|| {
@@ -85,7 +85,7 @@ impl<'a> Writer<'a> {
         u32::try_from(number).expect("a pack refers to few others")
     }
 
-    /// Adds the list of a part; says which one of this pack it is.
+    /// Adds a part's block list and returns its index in this pack.
     pub fn add(&mut self, part: &Part) -> u32 {
         let before = self.lists.len();
         part.write(&mut self.lists);
@@ -94,19 +94,18 @@ impl<'a> Writer<'a> {
         u32::try_from(self.lengths.len() - 1).expect("a pack is closed long before")
     }
 
-    /// Whether nothing is in it.
     pub fn is_empty(&self) -> bool {
         self.lengths.is_empty()
     }
 
-    /// Whether it is time for the next one.
+    /// Checks whether the pack has reached one of its size limits.
     pub fn is_full(&self) -> bool {
         self.bytes.len() >= PACK_BYTES
             || self.lists.len() >= LISTS_BYTES
             || self.plain >= PLAIN_BYTES
     }
 
-    /// Ends it.
+    /// Appends the table of contents and the trailer.
     pub fn finish(mut self) -> Written {
         let contents = self.bytes.len() as u64;
         let mut plain = Vec::with_capacity(self.lists.len() + 4096);
@@ -126,9 +125,9 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// What a pack says of itself.
+/// A pack's table of contents.
 pub struct Contents {
-    /// The packs that its lists refer to, itself first.
+    /// The packs that its block lists refer to, itself first.
     pub packs: Vec<String>,
     plain: Vec<u8>,
     lists: Vec<Range<usize>>,
@@ -153,12 +152,12 @@ impl Contents {
         Some(Self { packs, plain, lists })
     }
 
-    /// How many parts it has.
+    /// Returns the number of parts.
     pub fn len(&self) -> u32 {
         u32::try_from(self.lists.len()).unwrap_or(u32::MAX)
     }
 
-    /// The list of its `nth` part.
+    /// Returns the block list of the `nth` part.
     pub fn part(&self, nth: u32) -> Result<Part, Error> {
         let range = self.lists.get(nth as usize).cloned();
         let part = range.and_then(|range| Part::read(&self.plain[range]));
@@ -173,8 +172,8 @@ fn damaged(id: &str, why: &str) -> Error {
     Error::Damaged { name: name(id), why: why.to_owned() }
 }
 
-/// All packs that are there, with their lengths. A site that is silent does not matter: what it alone has is written
-/// once more.
+/// Lists all packs with their sizes. An unreachable repository is skipped: data that only it has is
+/// uploaded again.
 pub async fn list(sites: &Sites) -> Result<BTreeMap<String, u64>, Error> {
     let found = match sites.list("pack", "").await {
         Ok(found) => found,
@@ -188,7 +187,7 @@ pub async fn list(sites: &Sites) -> Result<BTreeMap<String, u64>, Error> {
     Ok(found.into_iter().map(|object| (id(&object.name), object.bytes)).collect())
 }
 
-/// Bytes of a pack that has to be there, as `open` makes something of them.
+/// Reads a byte range of a pack that must exist, and decodes it with the closure.
 pub async fn read<T>(
     sites: &Sites,
     id: &str,
@@ -199,12 +198,13 @@ pub async fn read<T>(
     found.ok_or_else(|| damaged(id, "no site has it"))
 }
 
-/// The blocks of a frame.
+/// Decrypts and decompresses a frame.
 pub fn open(seal: &Seal, id: &str, frame: Frame, sealed: &[u8]) -> Result<Vec<u8>, Error> {
     seal.open(&frame_name(id, frame.at), sealed, PART)
 }
 
-/// What a pack of `bytes` bytes says of itself. Where its contents begin it says too, unless that is known.
+/// Reads the table of contents of a pack of `bytes` bytes. Its offset is taken from the trailer
+/// unless it is given.
 pub async fn contents(
     sites: &Sites,
     seal: &Seal,

@@ -1,11 +1,11 @@
-//! Pages of PostgreSQL, as far as a backup has to know them (PostgreSQL's `storage/bufpage.h` and
+//! Page checksums, page LSNs and relation file names (see PostgreSQL's `storage/bufpage.h` and
 //! `storage/checksum_impl.h`).
 
 use quorate_types::Lsn;
 
 use super::part::BLOCK;
 
-/// Lanes of the checksum, and where each begins.
+/// Initial values of the checksum's 32 lanes.
 const LANES: [u32; 32] = [
     0x5B1F_36E9,
     0xB852_5960,
@@ -41,17 +41,17 @@ const LANES: [u32; 32] = [
     0x959B_D756,
 ];
 const PRIME: u32 = 16_777_619;
-/// Where a page has its checksum.
+/// Byte range of `pd_checksum`.
 const CHECKSUM: std::ops::Range<usize> = 8..10;
 
-/// The record that a page was last changed by.
+/// Returns the LSN of the page's last change (`pd_lsn`).
 pub fn lsn(page: &[u8; BLOCK]) -> Lsn {
     let half = |at: usize| u32::from_ne_bytes([page[at], page[at + 1], page[at + 2], page[at + 3]]);
     Lsn(u64::from(half(0)) << 32 | u64::from(half(4)))
 }
 
-/// Whether a page has the checksum that it should have as block `number` of its relation. A new
-/// page has none, and PostgreSQL accepts it only if all of it is zero (`PageIsVerified`).
+/// Checks the page's checksum as block `number` of its relation. A new page has none, and
+/// PostgreSQL accepts it only if it is all zeros (`PageIsVerified`).
 pub fn is_good(page: &[u8; BLOCK], number: u32) -> bool {
     match u16::from_ne_bytes([page[14], page[15]]) {
         0 => *page == [0; BLOCK],
@@ -79,19 +79,19 @@ fn checksum(page: &[u8; BLOCK], number: u32) -> u16 {
     (all % 65_535) as u16 + 1
 }
 
-/// What the name of a file says, if it is one of a relation: `16384`, `16384_fsm.1`, `16384_init`.
+/// A parsed relation file name, such as `16384`, `16384_fsm.1` or `16384_init`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Relation<'a> {
-    /// The number of its files.
+    /// The relation's file node number.
     pub node: &'a str,
-    /// `fsm`, `vm` or `init`; empty for the relation itself.
+    /// `fsm`, `vm` or `init`; empty for the main fork.
     pub fork: &'a str,
-    /// The how many-th file of it.
+    /// Segment number.
     pub segment: u32,
 }
 
 impl<'a> Relation<'a> {
-    /// Takes a name apart.
+    /// Parses a file name. Returns `None` if it is not a relation file.
     pub fn of(name: &'a str) -> Option<Self> {
         let digits = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
         let (name, segment) = match name.split_once('.') {

@@ -1,30 +1,28 @@
-//! What a backup says of one part of a file: which blocks it has, and where each lies.
+//! Block lists: the blocks of one part of a file, and where each is stored.
 //!
 //! ```text
-//!   block   8 KiB of a file: a page of PostgreSQL
-//!   part    256 blocks of a file: what is read at a time, with a list of its blocks
-//!   frame   some blocks of one part, compressed and sealed as one
-//!   pack    an object: frames, and at its end its contents: the lists of parts
+//!   block   8 KiB of a file: one PostgreSQL page
+//!   part    256 blocks of a file: the unit of reading, with one block list
+//!   frame   several blocks of one part, compressed and encrypted together
+//!   pack    an object: frames, followed by a table of contents with block lists
 //! ```
 //!
-//! A block that has not changed stays where it is, and the new list says so. So every backup is complete to its
-//! reader, and costs what changed.
+//! An unchanged block stays in its old pack, and the new list refers to it. Every backup therefore
+//! restores like a full one, but costs only what changed.
 
 use super::bytes::{Reader, put};
 
-/// Bytes of a block.
 pub const BLOCK: usize = 8192;
-/// Blocks of a part.
 pub const PART_BLOCKS: usize = 256;
-/// Bytes of a part.
 pub const PART: usize = BLOCK * PART_BLOCKS;
-/// Most blocks of a frame: more compress better, fewer have to be fetched for a block that is needed.
+/// Maximum number of blocks in a frame. More compress better; fewer reduce the download needed for
+/// a single block.
 pub const FRAME_BLOCKS: usize = 16;
 
-/// What a block is known by: the first half of its SHA-256.
+/// A block's identifier: the first half of its SHA-256.
 pub type Id = [u8; 16];
 
-/// The identity of a block with this content.
+/// Computes a block's identifier from its content.
 pub fn id(block: &[u8]) -> Id {
     let whole = ring::digest::digest(&ring::digest::SHA256, block);
     let mut id = [0; 16];
@@ -32,19 +30,19 @@ pub fn id(block: &[u8]) -> Id {
     id
 }
 
-/// Where a frame lies.
+/// Location of a frame.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Frame {
-    /// Which pack, by its number in the contents that name it.
+    /// Index of the pack in the table of contents that refers to it.
     pub pack: u32,
-    /// Its first byte there.
+    /// Offset in the pack.
     pub at: u32,
-    /// Its length there.
+    /// Length in the pack.
     pub bytes: u32,
 }
 
 impl Frame {
-    /// Its bytes in its pack.
+    /// Returns the frame's byte range in its pack.
     pub fn range(self) -> std::ops::Range<u64> {
         u64::from(self.at)..u64::from(self.at) + u64::from(self.bytes)
     }
@@ -53,29 +51,29 @@ impl Frame {
 /// One block of a part.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Block {
-    /// Its content.
+    /// Hash of the content.
     pub id: Id,
-    /// The frame that has it.
+    /// The frame that contains the block.
     pub frame: Frame,
-    /// The how many-th block of that frame it is.
+    /// Index of the block in that frame.
     pub nth: u32,
 }
 
-/// One part of a file.
+/// One part of a file, with its block list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Part {
     /// The file, relative to the data directory.
     pub path: Vec<u8>,
-    /// The how many-th part of it this is.
+    /// Index of the part in the file.
     pub nth: u32,
-    /// Its bytes: less than [`PART`] where the file ends.
+    /// Size of the part. Less than [`PART`] at the end of the file.
     pub bytes: u32,
-    /// Its blocks. The last one can be short.
+    /// The blocks. The last one can be short.
     pub blocks: Vec<Block>,
 }
 
 impl Part {
-    /// The list as it is kept.
+    /// Serializes the block list.
     pub fn write(&self, to: &mut Vec<u8>) {
         put(to, self.path.len() as u64);
         to.extend_from_slice(&self.path);
@@ -86,7 +84,7 @@ impl Part {
         }
         let mut rest = &self.blocks[..];
         while let Some(first) = rest.first() {
-            // Neighbours in the file that are neighbours in a frame as well.
+            // Run-length encode blocks that are adjacent in both the file and a frame.
             let run = rest.iter().zip(first.nth..);
             let run = run.take_while(|(b, nth)| b.frame == first.frame && b.nth == *nth).count();
             let Frame { pack, at, bytes } = first.frame;
@@ -98,7 +96,7 @@ impl Part {
         }
     }
 
-    /// What [`Part::write`] wrote; `None` if it is not that.
+    /// Parses the output of [`Part::write`]. Returns `None` if it is malformed.
     pub fn read(from: &[u8]) -> Option<Self> {
         let mut from = Reader(from);
         let length = from.length()?;

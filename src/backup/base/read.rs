@@ -1,4 +1,4 @@
-//! Parts of files as they are on the disk, while PostgreSQL writes to them.
+//! Reads file parts and verifies page checksums while PostgreSQL writes to the files.
 
 use std::fs::File;
 use std::io;
@@ -10,28 +10,29 @@ use quorate_types::Lsn;
 use super::page;
 use super::part::{BLOCK, PART};
 
-/// How long a page whose checksum is wrong is given until it is read again. Somebody may just be writing it.
+/// Delays before rereading a page with a wrong checksum, which may be in the middle of a write.
 const PAUSES_MS: [u64; 4] = [1, 10, 100, 500];
 
 /// A page whose checksum is wrong.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Doubt {
-    /// Its number in its file.
+    /// Page number in the file.
     pub page: u64,
-    /// The record that changed it last. Where the backup's log has that one it repairs the page.
+    /// LSN of the page's last change. If the backup's WAL contains it, replay repairs the page.
     pub lsn: Lsn,
 }
 
-/// How the pages of a file are checked.
+/// Parameters for verifying the pages of a file.
 #[derive(Debug, Clone, Copy)]
 pub struct Check {
-    /// The number of its first page in the relation.
+    /// Block number of the file's first page in the relation.
     pub first: u32,
-    /// Whether to give a page time.
+    /// Whether to reread a page that fails.
     pub patient: bool,
 }
 
-/// Reads the part at `offset`, up to the end of the file or of the part; says how many bytes there were.
+/// Reads the part at `offset`, up to the end of the file or the part. Returns the number of bytes
+/// read.
 pub fn part(file: &File, offset: u64, into: &mut [u8; PART]) -> io::Result<usize> {
     let mut done = 0;
     while done < PART {
@@ -45,12 +46,12 @@ pub fn part(file: &File, offset: u64, into: &mut [u8; PART]) -> io::Result<usize
     Ok(done)
 }
 
-/// Room for a part.
+/// Allocates a buffer for one part.
 pub fn room() -> Box<[u8; PART]> {
     vec![0; PART].into_boxed_slice().try_into().expect("it has this length")
 }
 
-/// Checks the pages in `content`, which was read at `offset`. One that was being written is read again.
+/// Verifies the pages in `content`, which was read at `offset`. Torn pages are read again.
 pub fn check(file: &File, offset: u64, content: &mut [u8], check: Check) -> Vec<Doubt> {
     let mut doubts = Vec::new();
     for (nth, page) in content.as_chunks_mut::<BLOCK>().0.iter_mut().enumerate() {
@@ -64,7 +65,7 @@ pub fn check(file: &File, offset: u64, content: &mut [u8], check: Check) -> Vec<
             };
             std::thread::sleep(Duration::from_millis(*pause));
             let mut again = [0; BLOCK];
-            // A page that the file has no more is not needed either.
+            // A page that was truncated away is not needed.
             if file.read_exact_at(&mut again, at).is_err() {
                 break;
             }

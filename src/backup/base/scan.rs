@@ -1,5 +1,5 @@
-//! What of a data directory belongs to a backup: the same as `pg_basebackup` takes, without what Quorate keeps there
-//! for itself (PostgreSQL's `backup/basebackup.c`).
+//! Selects the files of a data directory for a backup: the same as `pg_basebackup` (see
+//! PostgreSQL's `backup/basebackup.c`), minus Quorate's own files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::Metadata;
@@ -17,7 +17,7 @@ use super::page::Relation;
 use super::part::PART;
 use crate::files;
 
-/// Directories whose content is of the running server alone.
+/// Directories that are backed up empty, because their content belongs to the running server.
 const EMPTY: [&str; 8] = [
     "pg_dynshmem",
     "pg_notify",
@@ -28,9 +28,9 @@ const EMPTY: [&str; 8] = [
     "pg_subtrans",
     "pg_wal",
 ];
-/// What PostgreSQL expects in `pg_wal`.
+/// The subdirectory that PostgreSQL expects in `pg_wal`.
 const IN_WAL: &str = "pg_wal/archive_status";
-/// Files of the running server, of how it was started, and of other copies.
+/// Excluded files: state of the running server, startup files, and leftovers of other backups.
 const LEFT_OUT: [&str; 13] = [
     "backup_label",
     "backup_manifest",
@@ -46,51 +46,49 @@ const LEFT_OUT: [&str; 13] = [
     "standby.signal",
     "tablespace_map",
 ];
-/// How names of temporary files begin, and how those of Quorate end.
+/// Prefix of PostgreSQL's temporary files, and suffix of Quorate's.
 const TEMPORARY: &str = "pgsql_tmp";
 const UNFINISHED: &str = ".quorate-tmp";
-/// A cache that every server makes anew.
+/// The relation cache file, which every server rebuilds.
 const CACHE: &str = "pg_internal.init";
-/// The control file: it is read after all others.
+/// The control file, which is read after all others.
 pub const CONTROL: &str = "global/pg_control";
-/// Where tablespaces are.
+/// Directory of the tablespace links.
 const TABLESPACES: &str = "pg_tblspc";
 
-/// A file that has not changed for so long is not being written to, whatever a disk may have held up.
+/// A file that has been unmodified for this long has no write in progress, even on a stalling disk.
 const SETTLED: Duration = Duration::from_secs(3600);
-/// Deeper than any directory of PostgreSQL.
+/// Maximum directory depth, well above that of any PostgreSQL directory.
 const DEPTH_MAX: usize = 32;
 
-/// What is in a data directory.
+/// Result of scanning a data directory.
 #[derive(Debug, Default)]
 pub struct Found {
-    /// Directories before what is in them; the control file is not among them.
+    /// Entries, each directory before its contents. The control file is not included.
     pub entries: Vec<Entry>,
-    /// Where tablespaces are, by their numbers.
+    /// Tablespace locations, by OID.
     pub tablespaces: BTreeMap<u32, Name>,
-    /// Who may do what with the data directory itself.
+    /// Permission bits of the data directory itself.
     pub mode: u32,
 }
 
-/// Something that cannot be read.
+/// Failure to read a file or directory.
 #[derive(Debug, thiserror::Error)]
 #[error("{} cannot be read: {why}", path.display())]
 pub struct Unreadable {
-    /// The file or directory.
     pub path: PathBuf,
-    /// The system's answer.
     pub why: io::Error,
 }
 
 impl Unreadable {
-    /// Of this path, for [`Result::map_err`].
+    /// Returns a converter for [`Result::map_err`] that attaches this path.
     pub fn at(path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
         move |why| Self { path, why }
     }
 }
 
-/// `None` where something is gone: the log says so too.
+/// Maps "not found" to `None`. The WAL also records the removal.
 pub fn there<T>(path: &Path, result: io::Result<T>) -> Result<Option<T>, Unreadable> {
     match result {
         Ok(value) => Ok(Some(value)),
@@ -99,11 +97,11 @@ pub fn there<T>(path: &Path, result: io::Result<T>) -> Result<Option<T>, Unreada
     }
 }
 
-/// Lists the data directory `data`, with the permissions of `user`. In tablespaces other servers can have directories too;
-/// ours is `own`, such as `PG_15_202209061`.
+/// Lists the data directory `data` with the permissions of `user`. Tablespaces can also hold
+/// directories of other servers; only this server's, such as `PG_15_202209061`, is included.
 ///
-/// Links are followed to tablespaces, to PostgreSQL's own directories and to regular files that the user can read. Any other
-/// link is recorded without its target's content.
+/// Links are followed to tablespaces, to PostgreSQL's own directories and to regular files that the
+/// user can read. Any other link is recorded without its target's content.
 pub fn scan(data: &Path, own: &str, user: &OsUser) -> Result<Found, Unreadable> {
     user.with_file_rights(|| walk(data, own)).map_err(Unreadable::at(data))?
 }
@@ -149,7 +147,8 @@ fn walk(data: &Path, own: &str) -> Result<Found, Unreadable> {
             }
             let at = data.join(&path);
             let Some(mut about) = there(&at, std::fs::symlink_metadata(&at))? else { continue };
-            // What lay elsewhere becomes PostgreSQL's own, which takes a key only where nobody else may read it.
+            // A link's target becomes a file of PostgreSQL's user, and PostgreSQL accepts a private
+            // key only if no one else can read it.
             let rights = if about.is_symlink() { 0o700 } else { 0o7777 };
             if about.is_symlink() {
                 let Some(to) = there(&at, std::fs::read_link(&at))? else { continue };
@@ -192,7 +191,7 @@ fn walk(data: &Path, own: &str) -> Result<Found, Unreadable> {
                 }
                 Kind::Directory
             } else if about.is_file() {
-                // An empty one may have grown until it is read.
+                // An empty file may grow before it is read.
                 let parts = vec![None; about.len().div_ceil(PART as u64).max(1) as usize];
                 Kind::File { bytes: about.len(), parts, seen: settled(&about, now) }
             } else {
@@ -206,7 +205,7 @@ fn walk(data: &Path, own: &str) -> Result<Found, Unreadable> {
     Ok(found)
 }
 
-/// What the metadata of a file says, if the file has not changed for long.
+/// Returns the file's metadata for change detection, if it has been unmodified for long enough.
 fn settled(about: &Metadata, now: SystemTime) -> Option<Seen> {
     let nanoseconds = |seconds: i64, rest: i64| seconds.saturating_mul(1_000_000_000) + rest;
     let changed = (
@@ -218,12 +217,13 @@ fn settled(about: &Metadata, now: SystemTime) -> Option<Seen> {
     old.then_some(Seen { changed, inode: about.ino() })
 }
 
-/// Whether files of relations are there.
+/// Checks whether the path is in a directory that holds relation files.
 pub fn has_pages(path: &Path) -> bool {
     ["base", "global", TABLESPACES].iter().any(|dir| path.starts_with(dir))
 }
 
-/// Whether what a link leads to is part of the data, and not of the machine.
+/// Checks whether the path is in one of PostgreSQL's own directories, so that a link's target is
+/// part of the data and not of the host.
 fn is_of_postgresql(path: &Path) -> bool {
     let first = path.components().next().map(|c| c.as_os_str().as_bytes());
     first.is_some_and(|name| name == b"base" || name == b"global" || name.starts_with(b"pg_"))
@@ -243,7 +243,8 @@ fn is_left_out(dir: &Path, name: &str) -> bool {
         || name.ends_with(UNFINISHED)
 }
 
-/// Whether a file is of an unlogged relation, which is empty after a restore: all but its `init` fork.
+/// Checks whether a file belongs to an unlogged relation and is not its `init` fork. Such relations
+/// are empty after a restore.
 fn is_unlogged(dir: &Path, name: &str, is_there: impl Fn(&str) -> bool) -> bool {
     let of_database = dir.starts_with("base") || dir.starts_with(TABLESPACES);
     let relation = Relation::of(name).filter(|r| of_database && r.fork != "init");

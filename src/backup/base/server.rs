@@ -1,4 +1,5 @@
-//! The session in which a backup is taken: PostgreSQL ends the backup if the session ends.
+//! The SQL session that holds PostgreSQL in backup mode. PostgreSQL aborts the backup if the
+//! session ends.
 
 use std::future::Future;
 use std::time::Duration;
@@ -8,51 +9,51 @@ use tokio_postgres::{Client, Row};
 
 use super::Error;
 
-/// Longest wait for an ordinary answer.
+/// Timeout of an ordinary query.
 const ANSWER: Duration = Duration::from_secs(30);
-/// Longest wait for a checkpoint. One that spares the disk takes as long as those of every day.
+/// Timeout of the checkpoint. A spread checkpoint takes as long as a regular one.
 const CHECKPOINT: Duration = Duration::from_secs(2 * 3600);
 
-/// PostgreSQL, and what it says of itself.
+/// A backup session, with the properties of its server.
 pub struct Server<'a> {
     client: &'a Client,
     /// `server_version_num`.
     pub version: u32,
-    /// Whether it is a standby.
+    /// Whether the server is a standby.
     pub standby: bool,
     /// The cluster's system identifier.
     pub system: SystemId,
-    /// Its directory in a tablespace.
+    /// Name of the server's subdirectory in a tablespace.
     pub tablespace: String,
-    /// Whether pages have checksums.
+    /// Whether data checksums are enabled.
     pub checksums: bool,
-    /// Pages of a file of a relation.
+    /// Number of pages in a relation segment file.
     pub segment_pages: u32,
 }
 
-/// A backup has begun.
+/// Result of starting a backup.
 pub struct Begun {
-    /// When, by PostgreSQL's clock.
+    /// Start time, by PostgreSQL's clock.
     pub at: WallMillis,
-    /// Where the log begins that it needs.
+    /// First LSN that the backup needs.
     pub start: Lsn,
 }
 
-/// A backup has ended.
+/// Result of stopping a backup.
 pub struct Ended {
-    /// When, by PostgreSQL's clock.
+    /// End time, by PostgreSQL's clock.
     pub at: WallMillis,
     /// The content of `backup_label`.
     pub label: String,
-    /// What that says: where its log begins.
+    /// Start LSN according to `backup_label`.
     pub start: Lsn,
-    /// And on which timeline.
+    /// Timeline of the start LSN.
     pub timeline: Timeline,
-    /// Where its log ends.
+    /// End LSN of the backup.
     pub stop: Lsn,
-    /// And on which timeline.
+    /// Timeline of the end LSN.
     pub stop_timeline: Timeline,
-    /// Transactions from this one on begin later.
+    /// First transaction ID assigned after the backup.
     pub next_xid: u64,
 }
 
@@ -76,14 +77,14 @@ fn column<T: std::str::FromStr>(row: &Row, nth: usize) -> Result<T, Error> {
     value.ok_or_else(|| Error::Server(format!("unexpected {text:?} in column {nth} of an answer")))
 }
 
-/// What a line of `backup_label` says.
+/// Returns the first word of a field of `backup_label`.
 fn line<'a>(label: &'a str, name: &str) -> Option<&'a str> {
     let mut lines = label.lines().filter_map(|line| line.split_once(": "));
     lines.find(|(known, _)| *known == name)?.1.split_whitespace().next()
 }
 
 impl<'a> Server<'a> {
-    /// Asks it what it is.
+    /// Configures the session and queries the server's properties.
     pub async fn of(client: &'a Client) -> Result<Self, Error> {
         let set = "SET statement_timeout = 0; SET search_path = pg_catalog; \
                    SET client_min_messages = error; SET lock_timeout = 0; \
@@ -104,13 +105,13 @@ impl<'a> Server<'a> {
             standby: column(&row, 1)?,
             system: SystemId(column(&row, 2)?),
             tablespace: format!("PG_{}_{catalogue}", version / 10_000),
-            // No package changes the size of pages. Whoever has another one has backups without this check.
+            // No package changes the page size. With a custom size, checksums are not verified.
             checksums: checksums != 0 && page == super::part::BLOCK,
             segment_pages: column(&row, 6)?,
         })
     }
 
-    /// Begins a backup; with a checkpoint at once if it is to be `fast`.
+    /// Starts a backup, with an immediate checkpoint if `fast`.
     pub async fn begin(&self, label: &str, fast: bool) -> Result<Begun, Error> {
         let start = if self.version >= 150_000 {
             "pg_backup_start($1, $2::text::bool)"
@@ -125,7 +126,8 @@ impl<'a> Server<'a> {
         Ok(Begun { start: column(&row, 0)?, at: WallMillis(column(&row, 1)?) })
     }
 
-    /// Whether the backup can still be ended: the session lives, and a standby is still one.
+    /// Checks that the backup can still complete: the session is alive and a standby has not been
+    /// promoted.
     pub async fn check(&self) -> Result<(), Error> {
         let row = self.client.query_one("SELECT pg_is_in_recovery()::text", &[]);
         match column::<bool>(&within(ANSWER, row).await?, 0)? == self.standby {
@@ -134,7 +136,7 @@ impl<'a> Server<'a> {
         }
     }
 
-    /// Ends it. Everything but the log has been read.
+    /// Stops the backup, after all files have been read.
     pub async fn end(&self) -> Result<Ended, Error> {
         let stop = match self.version >= 150_000 {
             true => "pg_backup_stop(false)",
@@ -153,7 +155,7 @@ impl<'a> Server<'a> {
                    greatest(r.min_recovery_end_timeline, c.timeline_id)::text \
                    FROM pg_control_recovery() r, pg_control_checkpoint() c";
         let row = within(ANSWER, self.client.query_one(ask, &[])).await?;
-        // A primary stays on its timeline. What a standby replays can go on to the next one.
+        // A primary stays on its timeline, but a standby's replay can switch to the next one.
         let now = if self.standby { Timeline(column(&row, 2)?) } else { Timeline(timeline) };
         Ok(Ended {
             at: WallMillis(column(&row, 0)?),

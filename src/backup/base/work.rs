@@ -1,4 +1,4 @@
-//! The threads that read, compare, seal and write.
+//! Worker threads of a base backup: they read, deduplicate, encrypt and upload.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::PathBuf;
@@ -21,56 +21,48 @@ use super::scan::{self, Unreadable};
 use super::{Error, pack};
 use crate::{Seal, Sites, files};
 
-/// A list that refers to more packs than this is written anew with all its blocks: a restore would have to ask for
-/// too many.
+/// Maximum number of packs that a block list may refer to. Beyond it all blocks are stored again,
+/// because a restore would need too many requests.
 const PACKS_MAX: usize = 32;
-/// So many damaged pages are named, and given time.
+/// Maximum number of damaged pages that are reported and reread.
 pub const DOUBTS_MAX: usize = 20;
 
-/// What one thread has done.
+/// Result of one worker thread.
 #[derive(Default)]
 pub struct Done {
-    /// Parts: which file, the how many-th, its bytes, and where they are.
+    /// Stored parts: file index, part index, size and location.
     pub parts: Vec<(u32, u32, u32, Place)>,
-    /// Files that are gone.
+    /// Files that were deleted during the backup.
     pub gone: BTreeSet<u32>,
 }
 
-/// All that the threads share.
+/// State shared by the worker threads.
 pub struct Run {
-    /// Name of the backup.
+    /// Backup ID.
     pub id: String,
     /// The data directory.
     pub data: PathBuf,
-    /// The user with whose permissions its files are opened.
+    /// The OS user with whose permissions files are opened.
     pub user: OsUser,
-    /// Its files.
     pub files: Vec<Name>,
-    /// What is to be read: which file, and the how many-th part.
+    /// Parts to read: file index and part index.
     pub todo: Vec<(u32, u32)>,
-    /// Pages of a file of a relation, if pages have checksums.
+    /// Number of pages in a relation segment file, if checksums are verified.
     pub check: Option<u32>,
-    /// Where to.
     pub sites: Sites,
-    /// By which key.
     pub seal: Seal,
-    /// How fast.
     pub pace: Pace,
-    /// How far.
     pub progress: Arc<Progress>,
-    /// What is there already.
     pub known: Arc<Known>,
-    /// In which packs.
     pub packs: Arc<Mutex<Packs>>,
-    /// Lists of those.
     pub shelf: Shelf,
-    /// Pages whose checksum is wrong, and what changed them last.
+    /// Pages with a wrong checksum, and the LSN of their last change.
     pub doubts: Mutex<Vec<(String, Lsn)>>,
-    /// The next of `todo`.
+    /// Index of the next part to read.
     pub next: AtomicUsize,
-    /// Nobody needs it any more.
+    /// Set to cancel the backup.
     pub stop: Arc<AtomicBool>,
-    /// Where to write from.
+    /// The runtime on which uploads run.
     pub runtime: Handle,
 }
 
@@ -78,7 +70,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The pack that a thread writes, and the one before it, which is on its way.
+/// The pack that a thread is filling, and the previous one while it uploads.
 struct Out<'a> {
     run: &'a Run,
     pack: pack::Writer<'a>,
@@ -99,7 +91,7 @@ impl<'a> Out<'a> {
         (pack::Writer::new(&run.seal, id), number)
     }
 
-    /// Waits until no more than `left` packs are on their way.
+    /// Waits until at most `left` uploads are in progress.
     fn settle(&mut self, left: usize) -> Result<(), Error> {
         while self.sent.len() > left {
             let Some(sent) = self.sent.pop_front() else { break };
@@ -108,7 +100,7 @@ impl<'a> Out<'a> {
         Ok(())
     }
 
-    /// Sends the pack on its way, and begins the next one.
+    /// Starts uploading the current pack and begins the next one.
     fn send(&mut self) -> Result<(), Error> {
         self.settle(0)?;
         let (next, number) = Self::begin(self.run);
@@ -122,7 +114,7 @@ impl<'a> Out<'a> {
         Ok(())
     }
 
-    /// Keeps a part: what of it is there already is referred to.
+    /// Stores a part, referring to the blocks that already exist.
     fn keep(&mut self, path: &Name, nth: u32, content: &[u8]) -> Place {
         let ids: Vec<_> = content.chunks(BLOCK).map(part::id).collect();
         let old = self.run.known.part(path, nth as usize).and_then(|place| self.run.list(place));
@@ -169,7 +161,8 @@ impl<'a> Out<'a> {
 }
 
 impl Run {
-    /// The list of a part that is there already, and the packs that it refers to. One that cannot be read is none.
+    /// Loads the block list of a stored part and the packs that it refers to. Returns `None` if it
+    /// cannot be read.
     fn list(&self, place: Place) -> Option<(Place, Vec<String>, Part)> {
         let pack = lock(&self.packs).all[place.0 as usize].clone();
         let contents = self.runtime.block_on(self.shelf.get(&self.sites, &self.seal, &pack));
@@ -179,7 +172,7 @@ impl Run {
         part.ok().map(|(packs, part)| (place, packs, part))
     }
 
-    /// Reads a part of a file; `None` where the file is gone.
+    /// Reads a part of a file. Returns `None` if the file was deleted.
     fn read<'a>(
         &self,
         path: &Name,
@@ -207,7 +200,8 @@ impl Run {
         Ok(Some(content))
     }
 
-    /// Reads and writes the control file, which PostgreSQL writes in one piece: two equal readings are whole.
+    /// Backs up the control file. PostgreSQL writes it in one call, so two identical reads are not
+    /// torn.
     pub fn control(&self, path: &Name) -> Result<(u64, Place), Error> {
         let (mut room, mut before) = (read::room(), Vec::new());
         let content = loop {
@@ -228,7 +222,7 @@ impl Run {
         Ok((content.len() as u64, place))
     }
 
-    /// Does what is to be done until nothing is left.
+    /// Processes parts until none are left.
     pub fn work(&self) -> Result<Done, Error> {
         humble();
         let (mut done, mut out, mut room) = (Done::default(), Out::new(self), read::room());

@@ -17,7 +17,7 @@ const CONTROL_BYTES_MAX: usize = 256 << 20;
 /// A pack ends with the offset of its table of contents.
 const TRAILER_BYTES: usize = 8;
 
-/// What a valid object says.
+/// Information extracted from a valid object.
 #[derive(Debug, Clone)]
 pub(crate) enum Valid {
     Wal {
@@ -29,10 +29,10 @@ pub(crate) enum Valid {
     Other,
 }
 
-/// Authenticates and decompresses all of an object.
+/// Authenticates and decompresses a whole object.
 ///
 /// # Errors
-/// It is damaged.
+/// The object is damaged.
 pub(crate) fn validate(place: &Place, name: &str, content: &[u8]) -> Result<Valid, Error> {
     let seal = &place.seal;
     match name.split_once('/').unwrap_or_default() {
@@ -66,7 +66,7 @@ pub(crate) fn validate(place: &Place, name: &str, content: &[u8]) -> Result<Vali
     }
 }
 
-/// The folders of control objects that are sealed under their names.
+/// Folders of control objects that are encrypted under their own names.
 pub(super) const SEALED_FOLDERS: [&str; 4] = ["config", "hold", "mark", "trial"];
 
 fn is_sealed(folder: &str) -> bool {
@@ -80,7 +80,7 @@ fn truncated(id: &str) -> Error {
     }
 }
 
-/// A pack's table of contents, and the offset at which it begins.
+/// Returns a pack's table of contents and its offset.
 fn table_of_contents(seal: &Seal, id: &str, pack: &[u8]) -> Result<(Contents, usize), Error> {
     let (body, trailer) = pack.split_last_chunk::<TRAILER_BYTES>().ok_or_else(|| truncated(id))?;
     let offset = usize::try_from(u64::from_le_bytes(*trailer)).unwrap_or(usize::MAX);
@@ -88,7 +88,7 @@ fn table_of_contents(seal: &Seal, id: &str, pack: &[u8]) -> Result<(Contents, us
     Ok((pack::open_contents(seal, id, sealed)?, offset))
 }
 
-/// The frames that a pack holds itself. They fill it up to its table of contents.
+/// Returns the frames that a pack holds itself. They fill it up to its table of contents.
 fn own_frames(contents: &Contents) -> Result<BTreeSet<Frame>, Error> {
     let mut frames = BTreeSet::new();
     for nth in 0..contents.len() {
@@ -98,7 +98,7 @@ fn own_frames(contents: &Contents) -> Result<BTreeSet<Frame>, Error> {
     Ok(frames)
 }
 
-/// A frame's sealed bytes, if they are intact in this copy.
+/// Returns a frame's encrypted bytes if they are intact in this copy.
 fn open_frame<'a>(seal: &Seal, id: &str, frame: Frame, pack: &'a [u8]) -> Result<&'a [u8], Error> {
     let sealed = pack.get(frame.at as usize..).and_then(|rest| rest.get(..frame.bytes as usize));
     let sealed = sealed.ok_or_else(|| truncated(id))?;

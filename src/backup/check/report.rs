@@ -13,23 +13,23 @@ use crate::{Error, trial};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Report {
-    /// When the check began.
+    /// Start time of the check.
     pub began: WallMillis,
-    /// When it ended.
+    /// End time of the check.
     pub ended: WallMillis,
     /// The repositories that were read. A stored report keeps the previous result of the others.
     pub repositories: Vec<RepositoryReport>,
     /// The objects that no repository has intact.
     pub lost: BTreeSet<String>,
-    /// When the last of them, or of the `problems`, was discovered.
+    /// Time when the latest lost object or WAL problem was discovered.
     pub lost_since: Option<WallMillis>,
-    /// The backups that need one of them.
+    /// Backups that need a lost object.
     pub broken_backups: BTreeSet<String>,
     /// WAL that is missing from every repository.
     pub problems: Vec<String>,
-    /// The furthest WAL position that this or an earlier check or test restore has seen.
+    /// The highest LSN that this or an earlier check or test restore has seen.
     pub wal_end: Option<Mark>,
-    /// Whether the WAL now ends before that.
+    /// Whether the WAL now ends before `wal_end`.
     pub lacks_tail: bool,
     /// The WAL segment size.
     pub segment_bytes: Option<u64>,
@@ -42,21 +42,22 @@ pub struct Report {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RepositoryReport {
-    /// Its address.
+    /// The repository's address.
     pub repository: String,
-    /// When it was checked.
+    /// Time of the check.
     pub checked: WallMillis,
-    /// Why it could not be checked completely.
+    /// Reason why the check is incomplete.
     pub error: Option<String>,
     /// The number of objects read.
     pub objects: u64,
-    /// Their size.
+    /// Total size of the objects read.
     pub bytes: u64,
     /// The number of objects that were damaged.
     pub damaged: u64,
     /// The number of objects that were missing.
     pub missing: u64,
-    /// How many of the missing ones were WAL of the last minutes, which may just have been late.
+    /// Number of missing objects that are WAL from the last few minutes and may just have been
+    /// late.
     pub late: u64,
     /// The number of objects that were repaired.
     pub repaired: u64,
@@ -64,45 +65,37 @@ pub struct RepositoryReport {
     pub unrepaired: u64,
     /// The first findings.
     pub findings: Vec<Finding>,
-    /// What this repository alone can restore after the check, newest first.
+    /// Ranges that this repository can restore on its own after the check, newest first.
     pub restorable: Vec<TimeRange>,
 }
 
 /// A bad copy of an object.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
-    /// The object.
     pub object: String,
-    /// What was wrong.
     pub problem: Problem,
-    /// Whether it was repaired.
     pub repaired: bool,
-    /// The details, and why a repair failed.
+    /// Details, including the reason for a failed repair.
     pub detail: String,
 }
 
-/// What is wrong with a copy.
+/// Defect of one copy of an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Problem {
-    /// It does not authenticate or decompress.
+    /// The copy does not authenticate or decompress.
     Damaged,
-    /// It does not exist.
     Missing,
 }
 
 /// A restorable range in JSON output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimeRange {
-    /// Its first time.
     pub from_unix_ms: u64,
-    /// Its last time.
     pub to_unix_ms: u64,
-    /// Its first position.
     pub from_lsn: Lsn,
-    /// Its last position.
     pub to_lsn: Lsn,
-    /// What follows it.
+    /// Reason why the range ends.
     pub end: RangeEnd,
 }
 
@@ -114,12 +107,12 @@ impl From<RestorableRange> for TimeRange {
 }
 
 impl RepositoryReport {
-    /// Whether it now has every object that any repository has intact.
+    /// Checks whether this repository now has every object that any repository has intact.
     pub fn is_complete(&self) -> bool {
         self.error.is_none() && self.unrepaired == 0
     }
 
-    /// One line about what was wrong; `None` if nothing was.
+    /// Summarizes the problems in one line, or returns `None` if there were none.
     pub fn summary(&self) -> Option<String> {
         let Self { repository, damaged, missing, repaired, unrepaired, .. } = self;
         if let Some(error) = &self.error {
@@ -151,7 +144,7 @@ impl Report {
         self.lost_since >= Some(self.began)
     }
 
-    /// The result for the repository with this name.
+    /// Returns the result for the named repository.
     pub fn of(&self, repository: &str) -> Option<&RepositoryReport> {
         self.repositories.iter().find(|one| one.repository == repository)
     }
@@ -161,7 +154,7 @@ impl Report {
         self.lost.iter().filter_map(|name| Piece::parse(name))
     }
 
-    /// One line about what no repository has; `None` if nothing is lost.
+    /// Describes in one line what no repository has, or returns `None` if nothing is lost.
     pub fn loss(&self) -> Option<String> {
         let all: Vec<_> = self.lost_objects().into_iter().chain(self.problems.clone()).collect();
         (!all.is_empty()).then(|| all.join("; "))

@@ -13,7 +13,7 @@ use crate::{Error, Seal, Sites, trial};
 pub(crate) struct Retained {
     /// Objects that retention has marked, and backups that the operator has expired.
     expired: BTreeSet<String>,
-    /// Of the records that replace each other, the ones that count.
+    /// The current versions of records that supersede each other.
     current_records: BTreeSet<String>,
 }
 
@@ -30,7 +30,7 @@ impl Retained {
     pub(crate) fn has(&self, name: &str) -> bool {
         match name.split('/').next() {
             Some("trial" | "mark") => self.current_records.contains(name),
-            // These only say who is working at the moment.
+            // These are only markers of work in progress.
             Some("busy" | "trying") => false,
             _ => !self.expired.contains(name),
         }

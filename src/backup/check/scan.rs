@@ -32,13 +32,13 @@ pub(super) fn is_recent(at: WallMillis) -> bool {
 
 /// One repository during a scan.
 pub(super) struct Repository {
-    /// This repository alone.
+    /// Handle that accesses only this repository.
     pub(super) sites: Sites,
     pub(super) report: RepositoryReport,
     /// Whether its identity object names this cluster. Nothing is written to it otherwise: it may
     /// be an empty mount point.
     pub(super) is_ours: bool,
-    /// The objects that it needs and does not have intact.
+    /// The objects that this repository needs and does not have intact.
     pub(super) bad: BTreeSet<String>,
 }
 
@@ -47,7 +47,7 @@ struct Job {
     name: String,
     /// An estimate of the memory that reading it takes.
     bytes: u64,
-    /// The repositories that have to have it.
+    /// The repositories that must have the object.
     required: Vec<usize>,
     /// Whether a copy may have been deleted since the listing.
     may_vanish: bool,
@@ -63,14 +63,14 @@ enum CopyState {
     Unknown(Error),
 }
 
-/// What was found for one object.
+/// Result of examining one object.
 struct Outcome {
     name: String,
     /// `None` if no repository has it intact.
     valid: Option<Valid>,
     /// The copies of the required repositories.
     copies: Vec<(usize, CopyState)>,
-    /// Whether every configured repository was asked and responded.
+    /// Whether every configured repository was queried and responded.
     is_certain: bool,
 }
 
@@ -182,7 +182,7 @@ impl<'a> Scan<'a> {
             let names: Vec<_> = listing.keys().cloned().collect();
             let jobs = self.jobs_for_all(listing);
             self.examine_all(jobs, |_| {}).await;
-            // Of the versions in one directory only the last counts.
+            // Only the last version in each directory counts.
             let directory = |name: &str| name.rsplit_once('/').map(|(above, _)| above.to_owned());
             for pair in names.windows(2).filter(|pair| directory(&pair[0]) == directory(&pair[1])) {
                 if self.lost.remove(&pair[0]) {
@@ -194,8 +194,8 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Checks the key objects that the caller's secrets open. A wrapping that one repository lacks
-    /// may have been removed on purpose, so only those that members maintain are required.
+    /// Checks the key objects that the caller's secrets can unwrap. A wrapping that one repository
+    /// lacks may have been removed on purpose, so only those that members maintain are required.
     async fn key_objects(&mut self) {
         let (Place { keys, .. }, mut jobs) = (self.place, Vec::new());
         let maintained = keys.required_objects();
@@ -454,7 +454,7 @@ impl<'a> Scan<'a> {
         Outcome { valid: good.map(|(_, valid)| valid), ..outcome }
     }
 
-    /// The content of an object that has no intact copy, if it follows from what is left.
+    /// Reconstructs an object that has no intact copy from what remains, if possible.
     async fn rebuild(&self, name: &str, damaged: Vec<Bytes>) -> Option<Bytes> {
         match name.split_once('/')? {
             ("pack", id) => {
@@ -486,7 +486,7 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Removes a record that nobody can read. Test restores and retention write new ones.
+    /// Removes an unreadable record. Test restores and retention write new ones.
     async fn discard(&self, outcome: &mut Outcome) {
         let names = std::slice::from_ref(&outcome.name);
         if outcome.copies.is_empty() || self.place.sites.remove(names).await.is_err() {

@@ -1,5 +1,7 @@
-//! Directories beside the data, which belong to PostgreSQL's user. What is in them is touched with the rights of that user
-//! alone: a link that it plants leads nowhere that it could not go itself.
+//! Work directories next to the data directory, owned by PostgreSQL's OS user.
+//!
+//! Their contents are accessed only with that user's privileges, so a symlink planted by the user
+//! gives no access that the user lacks.
 
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
@@ -7,10 +9,10 @@ use std::{fs, io};
 
 use quorate_postgres::os_user::OsUser;
 
-/// Makes a directory for the user alone, if it is not there.
+/// Creates a directory that only the user can access, unless it exists.
 ///
 /// # Errors
-/// It cannot be made.
+/// The directory cannot be created.
 pub(super) fn make(user: &OsUser, dir: &Path) -> io::Result<()> {
     let make = || match fs::DirBuilder::new().mode(0o700).create(dir) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
@@ -25,10 +27,10 @@ pub(super) fn make(user: &OsUser, dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Removes all that is in a directory but for `kept`, if it is there.
+/// Removes the contents of a directory except the file `kept`. A missing directory is not an error.
 ///
 /// # Errors
-/// Something of it stays.
+/// An entry cannot be removed.
 pub(super) fn clear(user: &OsUser, dir: &Path, kept: Option<&str>) -> io::Result<()> {
     let clear = || {
         let entries = match fs::read_dir(dir) {
@@ -48,13 +50,14 @@ pub(super) fn clear(user: &OsUser, dir: &Path, kept: Option<&str>) -> io::Result
     user.act(clear).flatten()
 }
 
-/// Removes a directory with all that is in it.
+/// Removes a directory and its contents.
 ///
 /// # Errors
-/// Something of it stays.
+/// The directory or an entry cannot be removed.
 pub(super) fn remove(user: &OsUser, dir: &Path) -> io::Result<()> {
     clear(user, dir, None)?;
-    // It may be in one that the user cannot write to. Only an empty directory goes this way.
+    // The parent may not be writable by the user, so use our own privileges. This call removes only
+    // an empty directory.
     match fs::remove_dir(dir) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
@@ -70,7 +73,7 @@ mod tests {
         let above = tempfile::tempdir().unwrap();
         let open = std::os::unix::fs::PermissionsExt::from_mode(0o755);
         fs::set_permissions(above.path(), open).unwrap();
-        // Root acts as another one, and everybody else as himself.
+        // As root, act as another user. Otherwise act as the current user.
         let other = nix::unistd::geteuid().is_root().then_some("nobody");
         let user = OsUser::resolve(other).unwrap();
         let dir = above.path().join("dir");

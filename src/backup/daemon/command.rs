@@ -1,7 +1,9 @@
-//! Base backups by a command of the operator's, such as that of pgBackRest: when it runs, and on which member.
+//! Schedules base backups taken by an external command, such as pgBackRest: when it runs, and on
+//! which member.
 //!
-//! The tool keeps its own repository, so members do not find out there what others have done. They ask the control plane,
-//! which each tells what it did. While nobody answers the command waits.
+//! The tool has its own repository, where members cannot see each other's backups. Instead, each
+//! member reports its runs to the control plane and polls it. The command does not run while the
+//! control plane is unreachable.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -20,20 +22,19 @@ use tracing::{info, warn};
 use crate::keep::due::{self, Look, Turn};
 use crate::log::now;
 
-/// How often the control plane is asked.
+/// Interval between status requests to the control plane.
 const LOOK: Duration = Duration::from_secs(10);
-/// Longest wait for its answer.
 const ANSWER: Duration = Duration::from_secs(5);
-/// A command that has failed runs again after this time.
+/// Delay before a failed command is retried.
 const AGAIN: Duration = Duration::from_secs(600);
-/// Most letters of what it has said that are told.
+/// Maximum number of characters of the command's error that are reported.
 const SAID_MAX: usize = 300;
 
-/// What runs, for which member.
+/// The backup command of one member, with its schedule.
 #[derive(Debug, Clone)]
 pub struct Order {
     command: String,
-    /// After this time it is ended.
+    /// The command is terminated after this time.
     limit: Duration,
     every: Duration,
     cluster: String,
@@ -41,14 +42,15 @@ pub struct Order {
     socket_dir: PathBuf,
     port: u16,
     run_as: Option<String>,
-    /// Where the agent reads what came of it.
+    /// Status file from which the agent reads the result.
     note: PathBuf,
-    /// Where the control plane is asked.
+    /// Control plane endpoints.
     endpoints: Vec<String>,
 }
 
 impl Order {
-    /// That of a member; `None` if there is no command, or nothing is to run by itself.
+    /// Returns the job for a member, or `None` if no command or no automatic backups are
+    /// configured.
     pub fn of(
         member: &quorate_config::Member,
         config: &Config,
@@ -68,7 +70,7 @@ impl Order {
         })
     }
 
-    /// Runs it as PostgreSQL's user.
+    /// Runs the command as PostgreSQL's OS user.
     async fn run(&self, turn: Turn) -> Result<(), String> {
         let user = OsUser::resolve(self.run_as.as_deref()).map_err(|error| error.to_string())?;
         let role = if turn == Turn::Primary { "primary" } else { "standby" };
@@ -97,12 +99,12 @@ impl Order {
     }
 }
 
-/// Runs the command whenever it is due and this member's turn.
+/// Runs the command whenever a backup is due and it is this member's turn.
 pub async fn keep(order: Order) {
     let path = order.note.clone();
     let known = spawn_blocking(move || small_file::read(&path).ok().flatten()).await;
     let known = known.ok().flatten().and_then(|text| serde_json::from_str::<Ran>(&text).ok());
-    // One that was ended with the process before this one runs no more.
+    // A command that was running under the previous process was terminated with it.
     let mut ran = Ran { since: None, ..known.unwrap_or_default() };
     let mut told = false;
     let mut client = match Client::new(&order.endpoints, ANSWER) {
@@ -119,7 +121,8 @@ pub async fn keep(order: Order) {
         };
         if !told || seen.ended > ran.ended {
             if seen.ended > ran.ended {
-                // Also after the loss of the member that ran it somebody knows. What failed here has been made good.
+                // Record another member's success, so that it is still known if that member is
+                // lost. It also clears a local failure.
                 (ran.ended, ran.problem) = (seen.ended, None);
             }
             order.tell(&ran).await;
@@ -150,18 +153,18 @@ pub async fn keep(order: Order) {
     }
 }
 
-/// What the control plane says.
+/// The state of the backup command according to the control plane.
 #[derive(Debug, PartialEq, Eq)]
 struct Seen {
     turn: Turn,
-    /// When the command last succeeded, on whichever member.
+    /// When the command last succeeded on any member.
     ended: Option<WallMillis>,
-    /// Since when another member runs it.
+    /// When another member started the command, if it is still running.
     busy: Option<WallMillis>,
 }
 
 impl Seen {
-    /// `None` while the member does neither lead nor stream.
+    /// Returns `None` unless the member is the primary or a streaming standby.
     fn of(cluster: &v1::Cluster, member: &str) -> Option<Self> {
         let own = cluster.members.iter().find(|one| one.name == member)?;
         let turn = match own.role() {

@@ -1,7 +1,8 @@
-//! Keeps the cluster configuration in the repository, and brings it back with restored data.
+//! Backs up the cluster configuration to the repository, and installs it in restored data
+//! directories.
 //!
-//! The primary's node watches the revision in the control plane, so the repository gets no request while nothing
-//! changes.
+//! The primary's node polls the revision in the control plane, so the repository gets no requests
+//! while nothing changes.
 
 use std::path::Path;
 use std::time::Duration;
@@ -23,7 +24,8 @@ use crate::keep::{Member, Place};
 use crate::{Sites, log};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often the primary's node asks for the revision, and how often any other node does.
+/// Interval at which the primary's node polls the revision. Other nodes use the longer interval
+/// below.
 const PRIMARY_INTERVAL: Duration = Duration::from_secs(1);
 const STANDBY_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(60);
@@ -34,7 +36,6 @@ pub enum Error {
     /// The control plane did not answer.
     #[error(transparent)]
     ControlPlane(#[from] quorate_client::Error),
-    /// Its answer is of a version that this one does not understand.
     #[error("the control plane sent a cluster configuration that this version cannot read")]
     Unreadable,
     /// The repository is not set up yet, or belongs to another control plane.
@@ -56,16 +57,15 @@ pub enum Error {
 pub struct Current {
     /// The configuration, with the registered members as `bootstrap_members`.
     pub spec: ClusterSpec,
-    /// Its revision.
     pub revision: u64,
     ran_before: bool,
 }
 
 impl Current {
-    /// Asks the control plane.
+    /// Fetches the configuration from the control plane.
     ///
     /// # Errors
-    /// It does not answer, or has no such cluster.
+    /// The control plane is unreachable or has no such cluster.
     pub async fn fetch(client: &mut Client, cluster: &str) -> Result<Self, Error> {
         let request = v1::GetSpecRequest { cluster: cluster.to_owned(), revision: 0 };
         let call = |mut c: Connection, request| async move { c.get_spec(request).await };
@@ -86,7 +86,8 @@ impl Current {
         Destination { spec: &self.spec, ran_before: self.ran_before, members, level: Level::KNOWN }
     }
 
-    /// The same as a version for the repository. `initial` is the `[[cluster]]` section of this node.
+    /// Converts the configuration to its stored form. `initial` is the `[[cluster]]` section of
+    /// this node.
     pub fn to_stored(&self, control_plane: &str, initial: Option<&ClusterSpec>) -> StoredSpec {
         StoredSpec {
             saved_at: log::now(),
@@ -115,7 +116,7 @@ pub(super) async fn keep(
         pause = STANDBY_INTERVAL;
         let Ok(status) = client.status(&member.cluster).await else { continue };
         let Some(cluster) = status.clusters.first() else { continue };
-        // Without a primary this member may be the next one in a moment.
+        // Without a primary, this member may be promoted at any moment.
         if cluster.primary == member.name || cluster.primary.is_empty() {
             pause = PRIMARY_INTERVAL;
         }
@@ -145,7 +146,8 @@ async fn store(
     cluster: &v1::Cluster,
     initial: Option<&ClusterSpec>,
 ) -> Result<(), Error> {
-    // Only the archiver sets a repository up: it knows whether an empty location is a new one.
+    // Only the archiver initializes a repository, because only it knows whether an empty location
+    // is new.
     let owner = sites.below(&format!("{}/{}", member.cluster, cluster.system_id)).owner().await?;
     if owner.is_none_or(|owner| owner.control_plane != member.control_plane) {
         return Err(Error::NotOwner);

@@ -1,7 +1,9 @@
-//! A copy of a cluster's data from its backups: what `pg_basebackup` does, without a load on any member.
+//! `hanode copy`: clones a new member from the backups, like `pg_basebackup` but without load on
+//! any member.
 //!
-//! It says the same as that program, on standard error and in the same words, so that whoever has asked for a copy
-//! reads one kind of answer. The copy brings its log up to a moment ago, and follows a primary from there.
+//! It prints the same messages to standard error as `pg_basebackup`, so the caller needs only one
+//! parser. The copy includes the WAL up to the end of the archive, and streams from the primary
+//! from there.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -26,19 +28,19 @@ use crate::keep::{Member, Place};
 use crate::log::{self, Gatherer, Reach};
 use crate::restore::{self, Target, find, tablespaces};
 
-/// How often is said how far it is.
+/// Interval between progress reports.
 const SAY: Duration = Duration::from_millis(500);
-/// Where files of the log are fetched to, in the directory of what the member remembers.
+/// Subdirectory of the member's state directory to which WAL files are fetched.
 const SPOOL: &str = "copy";
-/// So much log is always replayed rather than copying a primary.
+/// Up to this much WAL is always replayed rather than cloning the primary, however small the backup
+/// is.
 const LOG_BYTES: u64 = 1 << 30;
 
-/// What is to be copied, and where to.
+/// Source and destination of a copy.
 #[derive(Debug)]
 pub struct Order {
-    /// The cluster.
     pub cluster: String,
-    /// Its member on this node.
+    /// The cluster's member on this node.
     pub member: String,
     /// The system identifier.
     pub system: String,
@@ -46,43 +48,43 @@ pub struct Order {
     pub timeline: u32,
     /// The new data directory.
     pub into: PathBuf,
-    /// Where the log goes, if not into it.
+    /// Separate WAL directory, if any.
     pub wal: Option<PathBuf>,
-    /// Where each tablespace goes, by its number.
+    /// Destination of each tablespace, by OID.
     pub tablespaces: Vec<(u32, PathBuf)>,
 }
 
-/// Reads NUMBER=DIR.
+/// Parses a tablespace mapping of the form `OID=DIR`.
 ///
 /// # Errors
-/// It is not that.
+/// The text does not have that form.
 pub fn tablespace(text: &str) -> Result<(u32, PathBuf), String> {
     let (number, dir) = text.split_once('=').ok_or("it has no `=`")?;
     Ok((number.parse().map_err(|_| "it has no number")?, PathBuf::from(dir)))
 }
 
-/// Why there is no copy from the backups. Then a member is copied.
+/// Why a copy from the backups failed. The caller then clones another member.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Something of the configuration.
+    /// The configuration is invalid.
     #[error(transparent)]
     Settings(#[from] super::Error),
-    /// The backups do not serve.
+    /// The backups are not suitable for this copy.
     #[error("{0}")]
     Useless(String),
-    /// The sites.
+    /// A repository error.
     #[error(transparent)]
     Site(#[from] crate::Error),
-    /// The files.
+    /// Restoring the files failed.
     #[error(transparent)]
     Restore(#[from] restore::Error),
-    /// What is there is not readable.
+    /// The restored control file cannot be read.
     #[error(transparent)]
     Control(#[from] controldata::Error),
-    /// The programs or the user of PostgreSQL.
+    /// PostgreSQL's programs or OS user cannot be used.
     #[error("{0}")]
     Machine(String),
-    /// A history.
+    /// A timeline history error.
     #[error(transparent)]
     History(#[from] history::Error),
     /// A file cannot be written.
@@ -98,10 +100,10 @@ fn machine(error: impl ToString) -> Error {
     Error::Machine(error.to_string())
 }
 
-/// Makes the copy.
+/// Clones the member from the backups.
 ///
 /// # Errors
-/// What is there is worth nothing.
+/// The copy failed, and the contents of the destination are unusable.
 pub async fn copy(config: &Config, order: &Order) -> Result<(), Error> {
     let Some(backup) = &config.backup else {
         return useless("there is no section [backup]");
@@ -170,7 +172,7 @@ async fn from_sites(
     let binaries = Binaries::find(own.bin_dir.as_deref(), Some(chosen.version / 10_000), user);
     let binaries = binaries.await.map_err(machine)?;
     let bytes = controldata::read(&binaries, user, &order.into).await?.segment_bytes;
-    // The files took their time: what was written meanwhile is there as well by now.
+    // Restoring the files took time, so include the WAL that was archived meanwhile.
     let Some(reach) = place.reach_of(timeline).await? else {
         return useless("the log is gone");
     };
@@ -189,8 +191,8 @@ async fn from_sites(
     Ok(())
 }
 
-/// Says how far it is whenever anything moves, until it is dropped. A copy that says nothing is given up, and with many
-/// files minutes pass without a byte.
+/// Prints progress whenever anything advances, until dropped. The caller aborts a copy that prints
+/// nothing, and with many files minutes can pass without a byte being copied.
 async fn say(progress: &Progress, sites: &Sites) -> Infallible {
     let mut said = None;
     loop {
@@ -211,7 +213,7 @@ pub(super) fn say_once(progress: &Progress) {
     eprintln!("{done}/{total} kB ({percent}%), 0/1 tablespace");
 }
 
-/// The log from the beginning of a backup to now.
+/// The WAL from the start of a backup to the end of the archive.
 struct Log<'a> {
     place: &'a Place,
     reach: &'a Reach,
@@ -221,7 +223,8 @@ struct Log<'a> {
 }
 
 impl Log<'_> {
-    /// Puts it into `wal`, with the histories that lead to its timeline. `on_file` is told of each file.
+    /// Downloads the WAL into `wal`, with the history files that lead to its timeline. Calls
+    /// `on_file` for each file.
     async fn put(
         &self,
         wal: &Path,
@@ -243,7 +246,7 @@ impl Log<'_> {
         let history = log::ancestry(sites, timeline).await?;
         let seal = self.place.seal.clone();
         let mut log = Gatherer::new(sites.clone(), seal, timeline, bytes, spool.clone()).await?;
-        // What belongs to the user of PostgreSQL is touched with the rights of that user alone.
+        // Files of PostgreSQL's OS user are accessed only with that user's privileges.
         let take = |path: &Path| {
             on_file();
             let to = wal.join(path.file_name().unwrap_or_default());
@@ -263,7 +266,7 @@ impl Log<'_> {
             }
         }
         if timeline > self.from {
-            // A server that starts counts up without a gap.
+            // At startup, PostgreSQL probes timeline IDs upward and stops at the first gap.
             history::fill_below(wal, self.from, timeline, user)?;
         }
         if let Some(path) = log.get(&history::file_name(timeline)).await? {

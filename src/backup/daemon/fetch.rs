@@ -1,7 +1,8 @@
-//! How a recovery gets the log: PostgreSQL runs `hanode fetch-log`, which asks the process that has the keys.
+//! The `restore_command` of a recovery: PostgreSQL runs `hanode fetch-log`, which requests WAL
+//! files from the process that holds the encryption keys.
 //!
-//! One question a connection: the name of a file, and a line break. The answer begins with one byte: whether the
-//! content follows, there is none, or why that is not known.
+//! Each connection carries one request: a file name and a newline. The first byte of the response
+//! says whether the content follows, the file does not exist, or an error message follows.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -22,16 +23,18 @@ use crate::log::Gatherer;
 const HERE: u8 = b'+';
 const NONE: u8 = b'-';
 const UNKNOWN: u8 = b'!';
-/// Above 125 a recovery stops, and does not take it for the end of the log (PostgreSQL manual, `restore_command`).
+/// An exit code above 125 aborts recovery instead of being taken for the end of the WAL (PostgreSQL
+/// manual, `restore_command`).
 const STOP: u8 = 200;
 
 /// Bytes that are compared or sent at a time. A segment can have 1 GiB.
 const CHUNK: usize = 1 << 20;
 
-/// The first argument of this program, by either of its names, where PostgreSQL runs it.
+/// First argument with which PostgreSQL runs `hanode` or `hactl` as its `restore_command`.
 pub const TASK: &str = "fetch-log";
 
-/// Does what PostgreSQL asks for, if these are such arguments: a socket, the name of a file, and where it is to be.
+/// Runs as `restore_command` if the arguments are `fetch-log`, a socket, a file name and a
+/// destination. Returns `None` otherwise.
 pub fn asked(arguments: &[OsString]) -> Option<ExitCode> {
     match arguments {
         [task, socket, name, to] if task == TASK => {
@@ -41,7 +44,8 @@ pub fn asked(arguments: &[OsString]) -> Option<ExitCode> {
     }
 }
 
-/// Gets the file `name` from the process at `socket`, and writes it to `to`. For PostgreSQL, by its exit code.
+/// Fetches the file `name` from the process at `socket` and writes it to `to`. Returns the exit
+/// code for PostgreSQL.
 fn fetch(socket: &Path, name: &str, to: &Path) -> ExitCode {
     match get(socket, name, to) {
         Ok(true) => ExitCode::SUCCESS,
@@ -79,10 +83,10 @@ fn get(socket: &Path, name: &str, to: &Path) -> io::Result<bool> {
     }
 }
 
-/// Whether the server has this segment with more of the log in it, since it has streamed. PostgreSQL would put the shorter
-/// one in its place.
+/// Checks whether the server has streamed more WAL into this segment than the fetched copy has.
+/// PostgreSQL would replace its segment with the shorter one.
 fn has_more(order: &Order<'_>, segment: Segment, fetched: &Path) -> io::Result<bool> {
-    // Of an older timeline it may have what a deposed primary wrote.
+    // On an older timeline, the local segment may contain WAL of a deposed primary.
     if segment.timeline != order.timeline {
         return Ok(false);
     }
@@ -92,8 +96,9 @@ fn has_more(order: &Order<'_>, segment: Segment, fetched: &Path) -> io::Result<b
     extends(own?, open_fetched(fetched)?)
 }
 
-/// Whether the fetched history file is only a comment, and the server has its own. That is so for the timeline of an
-/// interrupted promotion, which the repository does not know yet. PostgreSQL would replace the real file.
+/// Checks whether the fetched history file is only a comment while the server has its own. This
+/// happens for the timeline of an interrupted promotion, which the repository does not know yet.
+/// PostgreSQL would replace the real file.
 fn has_own_history(order: &Order<'_>, name: &str, fetched: &Path) -> io::Result<bool> {
     let mut first = [0];
     open_fetched(fetched)?.read_exact(&mut first)?;
@@ -106,7 +111,8 @@ fn open_fetched(path: &Path) -> io::Result<File> {
     File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)
 }
 
-/// Whether `own` equals `fetched` up to the zeros at the end of that, and has more WAL there.
+/// Checks whether `own` equals `fetched` up to the trailing zeros of `fetched`, and has more WAL
+/// after that.
 fn extends(mut own: File, mut fetched: File) -> io::Result<bool> {
     let mut left = fetched.metadata()?.len();
     if own.metadata()?.len() != left {
@@ -128,7 +134,7 @@ fn extends(mut own: File, mut fetched: File) -> io::Result<bool> {
     Ok(differs)
 }
 
-/// A segment without the zeros at its end.
+/// Returns a segment without its trailing zeros.
 fn written(mut segment: &[u8]) -> &[u8] {
     for zeros in [&[0; 8192][..], &[0]] {
         while let Some(rest) = segment.strip_suffix(zeros) {
@@ -138,8 +144,11 @@ fn written(mut segment: &[u8]) -> &[u8] {
     segment
 }
 
-/// Answers until it is dropped. A standby that `follows` asks again, whatever the answer is: it only ends for an error.
-/// A promotion is stopped if the WAL has raised one of `limits`: the server would record its own lower values.
+/// Serves WAL requests until dropped.
+///
+/// With `follows`, errors are reported as a missing file: a standby then retries, whereas an error
+/// would terminate it. A promotion is aborted if the WAL has raised one of `limits`, because the
+/// server would record its own lower values.
 ///
 /// # Errors
 /// The socket fails.
@@ -171,7 +180,7 @@ pub(super) async fn serve(
             let _ = stream.shutdown().await;
             continue;
         }
-        // Whoever asks may have been killed: nobody else is told of that.
+        // The client may have been killed, so write errors are ignored.
         let got = if follows { log.follow(name).await } else { log.get(name).await };
         let _ = match got {
             Ok(Some(path)) => {

@@ -1,7 +1,8 @@
-//! A member of a standby cluster: it replays the WAL of a cluster in another control plane, from the repository or by
-//! streaming, and serves reads.
+//! Runs a member of a standby cluster: it replays the WAL of a cluster in another control plane,
+//! from the repository or by streaming, and serves reads.
 //!
-//! This happens only while the cluster waits for its members here. From its adoption on the data is the agent's.
+//! This happens only while the local cluster is awaiting its members. Once the cluster is adopted,
+//! the agent owns the data.
 
 mod watch;
 
@@ -39,41 +40,43 @@ use crate::keep::{End, Member, Place};
 use crate::log::{Reach, now};
 use crate::restore::{self, Target, choose, find};
 
-/// How often the control plane is asked whether the member still follows.
+/// Interval between checks with the control plane that the cluster is still a standby cluster.
 const CONTROL_INTERVAL: Duration = Duration::from_secs(3);
 /// Timeout for PostgreSQL and for the control plane.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest pause after attempts that failed. Each attempt reads the repository.
+/// Maximum backoff after failed attempts. Each attempt reads the repository.
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(30);
-/// Bounds of the time until a server that did not start with the cluster's settings tries them again.
+/// Bounds of the backoff before a server that failed to start with the cluster's settings tries
+/// them again.
 const READS_RETRY_MIN: Duration = Duration::from_secs(30);
 const READS_RETRY_MAX: Duration = Duration::from_secs(3600);
-/// Most letters of who asks, for the history.
+/// Maximum number of characters of the requester's name in the history.
 const BY_MAX: usize = 90;
-/// After so many starts that failed the data is restored anew.
+/// Number of failed starts after which the data is restored again.
 const FAILURES_MAX: u32 = 2;
 
-/// One member that follows.
+/// A member of a standby cluster.
 pub(super) struct Follower {
     pub(super) member: Member,
     pub(super) own: quorate_config::Member,
     pub(super) threads: usize,
     pub(super) sites: Sites,
-    /// The file with the printed key. It is read for each attempt, so a new key needs no restart.
+    /// File with the exported encryption key. It is read on each attempt, so a new key needs no
+    /// restart.
     pub(super) key_file: Option<PathBuf>,
     /// The member's state directory.
     pub(super) state_dir: PathBuf,
     /// The shortest time between two polls of the repository.
     pub(super) archive_interval: Duration,
-    /// Where the control plane is asked.
+    /// Control plane endpoints.
     pub(super) endpoints: Vec<String>,
     pub(super) known: Arc<Known>,
 }
 
-/// What outlives one attempt.
+/// State that persists across attempts.
 #[derive(Default)]
 pub(super) struct Known {
-    /// Whether the cluster waits for its members, as the control plane last said.
+    /// Whether the cluster is awaiting its members, according to the control plane's last response.
     awaits: AtomicBool,
     failures: AtomicU32,
     /// This control plane's configuration of the cluster.
@@ -83,11 +86,11 @@ pub(super) struct Known {
     floor: Mutex<BTreeMap<&'static str, u64>>,
 }
 
-/// The server did not start with the cluster's settings, and replays without them.
+/// Records that the server failed to start with the cluster's settings and replays without them.
 struct Fallback {
     mode: Mode,
     why: String,
-    /// When to try the settings again, and how long that pause is.
+    /// When to retry the settings. The next field is the length of that delay.
     retry_at: Instant,
     backoff: Duration,
 }
@@ -96,10 +99,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Whom it follows, and how far.
+/// The primary cluster to follow, and the WAL and backups that its repository has.
 struct Course {
     place: Place,
-    /// The control plane that leads; empty while none does.
+    /// The control plane that owns the repository, or empty if none does.
     leader: String,
     reach: Reach,
     window: (WallMillis, WallMillis),
@@ -108,7 +111,7 @@ struct Course {
 }
 
 impl Course {
-    /// What can be restored, without the state of the server.
+    /// Returns the restorable range, without the state of the server.
     fn coverage(&self, leader: &str) -> Coverage {
         Coverage {
             looked: now(),
@@ -126,7 +129,8 @@ impl Course {
     }
 }
 
-/// Follows for as long as it is asked to.
+/// Follows the primary cluster whenever the local cluster is awaiting its members, and retries with
+/// backoff.
 pub(super) async fn keep(follower: Follower) {
     let (member, mut pause) = (&follower.member, CONTROL_INTERVAL);
     loop {
@@ -152,8 +156,11 @@ pub(super) async fn keep(follower: Follower) {
     }
 }
 
-/// How a cluster ends here that another data centre leads by now: its PostgreSQL is stopped, and all data is kept.
-/// Only one that `follows` if asked to: else nobody here has said that there is another data centre.
+/// Returns the callback for when another data center has promoted the cluster. It removes the local
+/// cluster, which stops PostgreSQL and keeps all data.
+///
+/// The callback acts only if `follows` is set, because otherwise the local configuration does not
+/// mention another data center.
 pub(super) fn end(endpoints: Vec<String>, follows: bool) -> End {
     Arc::new(move |member, leader| {
         let endpoints = endpoints.clone();
@@ -180,21 +187,21 @@ pub(super) fn end(endpoints: Vec<String>, follows: bool) -> End {
     })
 }
 
-/// Whether `agreed` goes on where a log ends: in this epoch, at `end`, with this history. After one data centre was taken
-/// for lost, both may have given an epoch the same number.
+/// Checks whether local WAL that ends in `epoch` at `end`, with history `own`, is a prefix of
+/// `agreed`. After one data center was presumed lost, both may have used the same epoch number.
 fn begins(agreed: &Lineage, own: Option<&History>, epoch: Epoch, end: Lsn) -> bool {
     let own = own.map(|history| Lineage::default().with(epoch, history.start()));
     agreed.relation_of(own.as_ref().unwrap_or(agreed), epoch, end) == Relation::Prefix
 }
 
-/// Whether all that this data has replayed or written is of the lineage.
+/// Checks whether all WAL that this data directory has replayed or written belongs to the lineage.
 pub fn is_of(lineage: &Lineage, data: &Path, binaries: &Binaries, control: &ControlData) -> bool {
     let end = match control.state {
         ClusterState::ShutDown => {
             end_of_checkpoint(control.checkpoint, control.segment_bytes, binaries.major())
         }
         state if state.is_standby() => control.replayed(),
-        // What it has beyond its last checkpoint nobody knows.
+        // The WAL after the last checkpoint is unknown in this state.
         _ => return false,
     };
     let timeline = control.newest_timeline();
@@ -204,10 +211,10 @@ pub fn is_of(lineage: &Lineage, data: &Path, binaries: &Binaries, control: &Cont
     begins(lineage, own.as_ref(), timeline.epoch(), end)
 }
 
-/// Restores a backup in the place of a member's data, of which what fits stays.
+/// Restores a backup over a member's data directory, keeping the data that already matches.
 ///
 /// # Errors
-/// The sites or the disk fail.
+/// The repositories or the disk fail.
 pub async fn refill(
     data: &Path,
     user: &OsUser,
@@ -231,7 +238,8 @@ fn text(error: impl std::fmt::Display) -> String {
 }
 
 impl Follower {
-    /// Whether the cluster waits for its members. Where nobody says, it is as it was.
+    /// Checks whether the cluster is awaiting its members, and refreshes the cached configuration.
+    /// Returns the last known value if the control plane is unreachable.
     async fn awaits(&self) -> bool {
         let name = &self.member.cluster;
         if let Ok(mut client) = Client::new(&self.endpoints, REQUEST_TIMEOUT)
@@ -260,7 +268,7 @@ impl Follower {
         lock(&self.known.configuration).clone()
     }
 
-    /// Whether a server without clients is to restart with the cluster's settings.
+    /// Decides whether a replay-only server should restart with the cluster's settings.
     fn retries_reads(&self, has_changed: bool, is_known: bool) -> bool {
         match lock(&self.known.fallback).as_mut() {
             Some(fallback) if is_known && (has_changed || fallback.retry_at <= Instant::now()) => {
@@ -324,7 +332,7 @@ impl Follower {
         let found = self.data(&user).await?;
         let control = found.as_ref().map(|(_, control)| control);
         let Some(course) = self.course(&self.sites.available(), control).await? else {
-            // It was promoted here, and is about to be adopted.
+            // The cluster was promoted here and is about to be adopted.
             return Ok(());
         };
         let goes_on = match &found {
@@ -332,7 +340,8 @@ impl Follower {
             None => false,
         };
         if !goes_on {
-            // This data may be the last copy of what only a site had that is lost: all have to answer before it goes.
+            // This data may be the last copy of WAL that only an unreachable repository had. All
+            // repositories must respond before it is overwritten.
             if let Some((binaries, control)) = &found
                 && self
                     .course(&self.sites, Some(control))
@@ -405,7 +414,7 @@ impl Follower {
         }
         match &followed {
             Ok(()) => failures.store(0, Ordering::Relaxed),
-            // The settings are suspected before the data is.
+            // Suspect the settings before suspecting the data.
             Err(recover::Error::Recovery { why, log })
                 if !answered && self.fall_back(mode, why, log) => {}
             Err(recover::Error::Recovery { .. }) => drop(failures.fetch_add(1, Ordering::Relaxed)),
@@ -414,7 +423,7 @@ impl Follower {
         followed.map_err(text)
     }
 
-    /// The data that is there, if it is some.
+    /// Returns the binaries and control data of the data directory, or `None` if there is no data.
     async fn data(&self, user: &OsUser) -> Result<Option<(Binaries, ControlData)>, String> {
         let data = &self.own.data_dir;
         if !data.join("global/pg_control").exists() {
@@ -429,7 +438,8 @@ impl Follower {
         }
     }
 
-    /// Whom to follow, and what there is; `None` where this control plane owns the cluster by now.
+    /// Finds the primary cluster and its WAL and backups. Returns `None` if this control plane now
+    /// owns the cluster.
     async fn course(
         &self,
         sites: &Sites,
@@ -477,14 +487,14 @@ impl Follower {
         Ok(Some(Course { place, leader, reach, window, base: Some(base), backups }))
     }
 
-    /// Whether the log at the sites goes on where this data ends.
+    /// Checks whether the archived WAL continues from the end of this data directory.
     fn goes_on(&self, binaries: &Binaries, control: &ControlData, reach: &Reach) -> bool {
         self.known.failures.load(Ordering::Relaxed) < FAILURES_MAX
             && reach.from <= control.redo
             && is_of(&reach.lineage, &self.own.data_dir, binaries, control)
     }
 
-    /// Gets the newest backup.
+    /// Restores the newest usable backup.
     async fn fill(&self, course: &Course, user: &OsUser) -> Result<(), String> {
         let (place, log) = (&course.place, std::slice::from_ref(&course.reach));
         let found = find(&course.backups, log, &Target::Latest, &place.doubted().await);

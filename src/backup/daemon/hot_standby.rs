@@ -48,17 +48,18 @@ const RECOVERY_OPTIONS: [&str; 15] = [
 /// How much of the cluster's configuration the server runs with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Mode {
-    /// All of it, at the member's address.
+    /// The full configuration, listening at the member's address.
     Reads,
-    /// The same, with the server log on standard error so that `hactl` can show why it failed.
+    /// The full configuration, with the server log on standard error so that `hactl` can show why a
+    /// start failed.
     Rehearsal,
-    /// No clients, little memory.
+    /// Replay only: no clients and little memory.
     ReplayOnly,
-    /// The same without preloaded libraries.
+    /// Replay only, without preloaded libraries.
     NoLibraries,
 }
 
-/// One run of the server.
+/// Settings for one run of the server.
 pub(super) struct HotStandby<'a> {
     pub(super) member: &'a quorate_config::Member,
     /// The member's state directory, where its agent keeps the certificate.
@@ -73,7 +74,7 @@ impl HotStandby<'_> {
         self.mode <= Mode::Rehearsal
     }
 
-    /// The private socket of the server.
+    /// Returns the connection target for the server's private socket.
     pub(super) fn target(&self, spool: PathBuf) -> Target {
         let private = server_at(spool);
         match self.serves_reads() {
@@ -126,7 +127,7 @@ impl HotStandby<'_> {
         let slots = spec.parameters.get("max_replication_slots").and_then(|text| text.parse().ok());
         set("max_replication_slots", &slots.unwrap_or(0).max(REPLICATION_SLOTS_MIN).to_string());
         set("wal_level", spec.parameters.get("wal_level").map_or("replica", String::as_str));
-        // A client's crashed backend must not end replay.
+        // The crash of a client's backend must not stop replay.
         set("restart_after_crash", "on");
         // If a superuser calls pg_promote(), no commit is acknowledged until the server has been stopped.
         set("default_transaction_read_only", "on");
@@ -140,7 +141,7 @@ impl HotStandby<'_> {
         set("log_directory", &path(&self.member.log_dir));
     }
 
-    /// Writes the configuration files. Returns whether one changed, which takes a reload.
+    /// Writes the configuration files. Returns whether any changed, which requires a reload.
     pub(super) fn write_files(
         &self,
         spool: &Path,
@@ -160,7 +161,7 @@ impl HotStandby<'_> {
             if let Ok(written) = written
                 && !spec.parameters.keys().any(|name| tls::is_operators(name))
             {
-                // The time makes a renewed certificate a change of this file.
+                // The modification time makes this file change when the certificate is renewed.
                 let (certificate, key) = (quoted(&certificate)?, quoted(&key)?);
                 text += &format!(
                     "# {written:?}\nssl = on\nssl_cert_file = {certificate}\nssl_key_file = {key}\n"

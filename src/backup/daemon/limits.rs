@@ -10,7 +10,7 @@ use quorate_postgres::standalone::Settings;
 
 use super::recover::Order;
 
-/// Only a hot standby needs it. Any other replay runs no background workers.
+/// Only a hot standby needs this limit. Any other replay runs no background workers.
 const WORKERS: &str = "max_worker_processes";
 /// PostgreSQL's message when the WAL has more replication origins than fit. `pg_control` does not record that limit.
 const TOO_MANY_ORIGINS: &str = "could not find free replication state";
@@ -25,7 +25,7 @@ pub(super) struct Limits {
 }
 
 impl Limits {
-    /// The limits in the data directory's `pg_control`.
+    /// Reads the limits from the data directory's `pg_control`.
     pub(super) async fn read(order: &Order<'_>, hot_standby: bool) -> Result<Self, Error> {
         let mut limits = Self { values: BTreeMap::new(), hot_standby };
         limits.include(&controldata::read(order.binaries, order.user, order.data).await?.floor);
@@ -51,7 +51,8 @@ impl Limits {
         self.include(&given);
     }
 
-    /// Raises the limits to what the replay has met so far; `log` is its server log. Returns whether any rose.
+    /// Raises the limits to the values that replay has encountered so far. `log` is the server log.
+    /// Returns whether any rose.
     pub(super) async fn raise(&mut self, order: &Order<'_>, log: &str) -> bool {
         let mut required = match controldata::read(order.binaries, order.user, order.data).await {
             Ok(control) => control.floor,

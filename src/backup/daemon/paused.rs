@@ -13,7 +13,7 @@ use super::recover::Order;
 use crate::log::Reach;
 use crate::restore::{Target, server_in};
 
-/// Where a restore has paused. Every replay removes this record before it starts.
+/// Record of where a restore has paused. Every replay removes it before starting.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Paused {
     timeline: Timeline,
@@ -46,7 +46,8 @@ impl Paused {
         })
     }
 
-    /// The record of a data directory in which no server runs.
+    /// Reads the record. Returns `None` if there is none or a server is running in the data
+    /// directory.
     pub fn read(data: &Path, user: &OsUser) -> Option<Self> {
         let text = files::as_user(user, data, || files::read_if_exists(&data.join(PAUSED_FILE)));
         serde_json::from_slice(&text.ok()??).ok().filter(|_| server_in(data).is_none())

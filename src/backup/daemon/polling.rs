@@ -1,5 +1,5 @@
-//! When a member of a standby cluster polls the repository. Object stores charge by request, so it backs off while no
-//! WAL arrives.
+//! Schedules repository polls for a member of a standby cluster. Object stores charge per request,
+//! so polling backs off while no WAL arrives.
 
 use std::time::Duration;
 
@@ -55,8 +55,8 @@ impl Polling {
         }
     }
 
-    /// The time between two polls for WAL: a quarter of the quiet time, in steps, since each change is a reload.
-    /// PostgreSQL does not poll while it streams.
+    /// Returns the interval between polls for WAL: a quarter of the idle time, raised in steps
+    /// because each change needs a reload. PostgreSQL does not poll while it streams.
     pub(super) fn wal_interval(&self, now: Instant) -> Duration {
         if self.streaming {
             return self.interval.min(Duration::from_secs(1));
@@ -72,8 +72,8 @@ impl Polling {
         interval
     }
 
-    /// Whether the metadata is to be read now. After a failover the old timeline falls silent, so the first reads follow
-    /// soon after the last WAL.
+    /// Checks whether a metadata read is due, and if so records it. After a failover no more WAL
+    /// arrives on the old timeline, so the first reads follow soon after the last WAL.
     pub(super) fn take_metadata_turn(&mut self, now: Instant) -> bool {
         let quiet = now.duration_since(self.quiet_since);
         let longest = if self.streaming { WAL_INTERVAL_MAX } else { METADATA_INTERVAL_MAX };
@@ -95,7 +95,8 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Polls for WAL and reads of the metadata in the second hour, if the primary uploads every `period` seconds.
+    /// Counts the WAL polls and metadata reads in the second hour, if the primary uploads every
+    /// `period` seconds.
     fn second_hour(period: u32, streaming: bool) -> (u32, u32) {
         let start = Instant::now();
         let mut polling = Polling::new(SECOND, start);

@@ -1,8 +1,9 @@
-//! The part of a promotion that runs before it takes the repositories over.
+//! The first phase of promoting a standby cluster: a test start before it takes ownership of the
+//! repositories.
 //!
-//! `hactl` pauses the member's follower and starts PostgreSQL itself: as a standby, at the member's address, with the
-//! settings that it will have as the primary, until it has replayed all WAL. The data stays a standby's, so after a
-//! refusal the member simply follows again.
+//! `hactl` pauses the member's follower task and starts PostgreSQL itself: as a standby, at the
+//! member's address, with the settings that it will have as the primary, until it has replayed all
+//! WAL. The data directory remains a standby's, so after a refusal the member resumes following.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -23,7 +24,8 @@ use super::recover::{self, Order, Watched};
 use super::replay_state::{Progress, Sample};
 use crate::keep::Place;
 
-/// Lock files in the member's state directory. Locks end with their process, so a killed promotion leaves nothing.
+/// Lock files in the member's state directory. A lock is released when its process exits, so a
+/// killed promotion leaves nothing behind.
 const PROMOTION_LOCK: &str = "promotion.lock";
 const FOLLOWER_LOCK: &str = "follower.lock";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -40,13 +42,10 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// Why a promotion could not finish.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Another promotion runs.
     #[error("another promotion of this member is running")]
     Busy,
-    /// The follower does not stop.
     #[error("the member's standby server did not stop within {} s", STOP_TIMEOUT.as_secs())]
     StillFollowing,
-    /// A lock file cannot be used.
     #[error("could not lock the member: {0}")]
     Lock(#[from] io::Error),
     /// PostgreSQL did not start, or exited.
@@ -90,7 +89,7 @@ async fn lock_within(path: &Path, timeout: Duration) -> io::Result<Option<File>>
     }
 }
 
-/// Whether a promotion wants the member's data.
+/// Checks whether a promotion has requested the member's data directory.
 pub(super) fn is_requested(state_dir: &Path) -> bool {
     matches!(try_lock(&state_dir.join(PROMOTION_LOCK)), Ok(None))
 }
@@ -100,7 +99,7 @@ pub(super) fn lock_for_follower(state_dir: &Path) -> io::Result<Option<File>> {
     if is_requested(state_dir) { Ok(None) } else { try_lock(&state_dir.join(FOLLOWER_LOCK)) }
 }
 
-/// Keeps the follower away from the member's data until it is dropped.
+/// Keeps the follower from using the member's data directory until dropped.
 #[derive(Debug)]
 pub struct FollowerPause {
     _locks: [File; 2],
@@ -119,12 +118,11 @@ impl FollowerPause {
     }
 }
 
-/// A start of PostgreSQL that proves that a promotion can finish.
+/// A test start of PostgreSQL that verifies that a promotion can complete.
 #[derive(Debug)]
 pub struct Rehearsal<'a> {
-    /// The member.
     pub member: &'a quorate_config::Member,
-    /// Its state directory.
+    /// The member's state directory.
     pub state_dir: &'a Path,
     /// The configuration that the cluster will have.
     pub spec: &'a ClusterSpec,
@@ -178,7 +176,8 @@ impl Rehearsal<'_> {
             match Sample::take(&mut session).await {
                 Ok(sample) if sample.paused => return Ok(Some(sample.replayed)),
                 Ok(sample) => _ = progress.record(&sample, Instant::now()),
-                // Class 57 is "operator intervention", such as a recovery conflict; so is class 40.
+                // SQLSTATE classes 57 (operator intervention) and 40 (transaction rollback) include
+                // recovery conflicts, so retry.
                 Err(connect::Error::Server { code, .. })
                     if code.starts_with("57") || code.starts_with("40") => {}
                 Err(error @ connect::Error::Server { .. }) => return Err(Error::Session(error)),

@@ -34,80 +34,73 @@ use crate::keep::Place;
 use crate::log::{self, DamageStop, Gatherer};
 use crate::restore::{Recovery, Target, Then, running, server_in};
 
-/// A recovery takes as long as there is log.
+/// Effectively unlimited, because recovery takes as long as there is WAL to replay.
 const RECOVERY: Duration = Duration::from_secs(30 * 24 * 3600);
-/// How often is looked whether it has ended.
+/// Interval between checks of the server's state.
 const LOOK: Duration = Duration::from_millis(200);
-/// Longest time for the checkpoint at the end.
+/// Timeout for the shutdown, including its checkpoint.
 const STOP: Duration = Duration::from_secs(3600);
-/// Longest time for an answer of the server that waits at the target.
+/// Timeout for queries to a server that pauses at the target.
 const ANSWER: Duration = Duration::from_secs(5);
-/// Longest time until this program says its version.
+/// Timeout for running this program with `--version`.
 const SAY: Duration = Duration::from_secs(30);
-/// Where PostgreSQL asks for the log, in the directory beside the data.
+/// Socket in the spool directory on which PostgreSQL requests WAL.
 const LOG: &str = "log.sock";
-/// Who may connect there.
+/// The server's client authentication file in the spool directory.
 const RULES: &str = "pg_hba.conf";
-/// Says where a server that follows streams from. It is read anew at a reload, which no option is.
+/// File with the `primary_conninfo` of a standby cluster's server. Unlike a command-line option, it
+/// is reread on reload.
 pub(super) const SOURCE: &str = "source.conf";
-/// The port that the name of the server's socket has.
+/// Port number in the name of the server's socket.
 pub(super) const PORT: &str = standalone::PORT;
 /// A target that no WAL reaches.
 const UNREACHABLE: Lsn = Lsn(u64::MAX >> 1);
 
-/// Why it did not become one.
+/// Why a recovery failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A file cannot be written.
     #[error("{}: {why}", path.display())]
-    File {
-        /// Which.
-        path: PathBuf,
-        /// What the system says.
-        why: io::Error,
-    },
-    /// The log cannot be ended.
+    File { path: PathBuf, why: io::Error },
+    /// The WAL cannot be truncated.
     #[error(transparent)]
     Log(#[from] files::Error),
-    /// The data is not readable.
+    /// The control file cannot be read.
     #[error(transparent)]
     Control(#[from] controldata::Error),
     /// The configuration files cannot be rewritten.
     #[error(transparent)]
     Configuration(#[from] standalone::Error),
-    /// The sites.
+    /// A repository error.
     #[error(transparent)]
     Site(#[from] crate::Error),
-    /// PostgreSQL could not ask for the log.
+    /// PostgreSQL's OS user cannot run the `restore_command`.
     #[error("user {user} cannot run {}, which fetches the log: {why}", program.display())]
     Program {
-        /// Who.
         user: String,
-        /// A copy of this program, beside the data.
+        /// The copy of this program in the spool directory.
         program: PathBuf,
-        /// What the system says.
         why: String,
     },
-    /// PostgreSQL did not get there.
     #[error("PostgreSQL did not reach the target: {why}\nEnd of the server log:\n{log}")]
     Recovery {
-        /// What is known of it.
+        /// The cause, as far as it is known.
         why: String,
-        /// The end of its log.
+        /// The last lines of the server log.
         log: String,
     },
 }
 
-/// How far it is, for people who wait.
+/// Progress and errors of a running recovery.
 #[derive(Debug, Default)]
 pub struct Watched {
     /// Number of distinct WAL segments that PostgreSQL has received.
     pub files: AtomicU64,
-    /// Number of the segment after the newest of them.
+    /// Number of the segment after the newest one received.
     next_segment: AtomicU64,
     problem: Mutex<Option<String>>,
     away: AtomicBool,
-    /// Where the last record began, if the log has ended before the target.
+    /// Start LSN of the last record, if the WAL ended before the target.
     ran_out: Mutex<Option<Lsn>>,
     finished: AtomicBool,
     /// Set if damaged WAL ends the replay instead of failing it.
@@ -120,7 +113,8 @@ impl Watched {
         Self { damage: Some(stop.clone()), ..Self::default() }
     }
 
-    /// Whether the target was a time, and the log has no commit after it: all of it was replayed.
+    /// Returns whether the target was a time with no later commit in the WAL, so that all WAL was
+    /// replayed.
     pub fn is_at_end(&self) -> bool {
         self.finished.load(Ordering::Relaxed)
     }
@@ -132,7 +126,7 @@ impl Watched {
         }
     }
 
-    /// What went wrong last, once.
+    /// Takes the last error, so that it is reported only once.
     pub(crate) fn told(&self) -> Option<String> {
         self.problem.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
@@ -143,38 +137,39 @@ impl Watched {
         *self.problem.lock().unwrap_or_else(PoisonError::into_inner) = Some(problem.to_string());
     }
 
-    /// Whether it ended since nobody could say whether some of the log is there: that says nothing of the log.
+    /// Returns whether the last error was an unreachable repository, which says nothing about the
+    /// state of the WAL.
     pub(super) fn was_away(&self) -> bool {
         self.away.load(Ordering::Relaxed)
     }
 }
 
-/// What is to be recovered.
+/// Parameters of a recovery.
 #[derive(Debug, Clone)]
 pub struct Order<'a> {
     /// A data directory that was just restored.
     pub data: &'a Path,
-    /// Data directories of members on this machine, running or not: their files stay as they are.
+    /// Data directories of the members on this machine, running or not. Their files must not be
+    /// modified.
     pub others: &'a [PathBuf],
-    /// How far.
+    /// Recovery target.
     pub target: Target,
-    /// Whether what is exactly at the target is still replayed.
+    /// Value of `recovery_target_inclusive`.
     pub inclusive: bool,
-    /// Where the log is taken to end, since a gap follows.
+    /// LSN at which the WAL is treated as ending, because a gap follows.
     pub cut: Option<Lsn>,
-    /// The timeline that leads there.
+    /// Recovery target timeline.
     pub timeline: Timeline,
-    /// Bytes of a segment.
+    /// WAL segment size.
     pub segment_bytes: u64,
-    /// PostgreSQL's programs, and the user that runs them.
     pub binaries: &'a Binaries,
-    /// The user.
+    /// OS user that runs PostgreSQL.
     pub user: &'a OsUser,
-    /// This program, which fetches the log. The user needs no way to it.
+    /// Path of this program, which fetches the WAL. The user need not have access to it.
     pub program: &'a Path,
 }
 
-/// Replays the log.
+/// Replays WAL to the target, then promotes the server and shuts it down.
 ///
 /// # Errors
 /// The target was not reached. The data directory can be restored again.
@@ -188,12 +183,13 @@ pub async fn recover(order: &Order<'_>, place: &Place, watched: &Watched) -> Res
     }
 }
 
-/// Where the log ends by now, if the target is a time. Of a gap nobody knows what was committed in it.
+/// Returns the current end of the archived WAL if the target is a time. Returns `None` if there is
+/// a gap, because the commits in it are unknown.
 async fn end_for_time(order: &Order<'_>, place: &Place) -> Result<Option<Lsn>, Error> {
     match order.target {
         Target::Time(_) if order.cut.is_none() => {
             match place.reach_of(order.timeline).await {
-                // It may lie after the target.
+                // The damage may be after the target.
                 Err(crate::Error::Damaged { .. }) => Ok(None),
                 reach => Ok(reach?.map(|reach| reach.to)),
             }
@@ -202,8 +198,9 @@ async fn end_for_time(order: &Order<'_>, place: &Place) -> Result<Option<Lsn>, E
     }
 }
 
-/// What finishes a recovery to a time that has replayed the log up to `end` in vain. PostgreSQL knows that a time has come
-/// by the first commit after it, and there may be none.
+/// Returns the job that completes a recovery to a time which replayed the WAL up to `end` without
+/// reaching its target. PostgreSQL detects a target time by the first commit after it, and there
+/// may be none.
 fn to_end<'a>(order: &Order<'a>, watched: &Watched, end: Option<Lsn>) -> Option<Order<'a>> {
     let last = watched.ran_out.lock().unwrap_or_else(PoisonError::into_inner).take()?;
     // Damaged WAL may have had commits before that time.
@@ -216,11 +213,13 @@ fn to_end<'a>(order: &Order<'a>, watched: &Watched, end: Option<Lsn>) -> Option<
         return None;
     }
     watched.finished.store(true, Ordering::Relaxed);
-    // Not to the end of the log as it is then: that may have got such a commit meanwhile.
+    // Target the last replayed record, not the latest WAL, which may have received a later commit
+    // meanwhile.
     Some(Order { target: Target::Lsn(last), inclusive: true, ..order.clone() })
 }
 
-/// Where the last record began, if PostgreSQL says that the log has ended before its target, and not by damage.
+/// Returns the start LSN of the last record if the server log shows that the WAL ended before the
+/// target, and not because of corruption.
 fn ran_out(log: &str) -> Option<Lsn> {
     let (before, after) = log.rsplit_once("redo done at ")?;
     let ended = after.contains("recovery ended before configured recovery target was reached");
@@ -228,8 +227,9 @@ fn ran_out(log: &str) -> Option<Lsn> {
     after.split_whitespace().next()?.parse().ok().filter(|_| ended && !damaged)
 }
 
-/// Directories of tablespaces that servers of the same cluster have on this machine, and this data has not. Where the log
-/// makes such a tablespace, PostgreSQL would write into their files.
+/// Returns the tablespace directories that other servers of the same cluster have on this machine
+/// and this data directory lacks. If the WAL creates such a tablespace, PostgreSQL would write into
+/// their files.
 fn foreign_tablespaces(data: &Path, others: BTreeSet<PathBuf>) -> BTreeSet<PathBuf> {
     let system = |data: &Path| {
         let (mut system, mut options) = ([0; 8], fs::File::options());
@@ -243,14 +243,15 @@ fn foreign_tablespaces(data: &Path, others: BTreeSet<PathBuf>) -> BTreeSet<PathB
     let is_new = |one: &outlying::Outlying| {
         one.tablespace.is_some() && own.iter().all(|own| own.tablespace != one.tablespace)
     };
-    // Only what PostgreSQL has made there: anything may lie beside it, also this data.
+    // Only the directories that PostgreSQL created: the location may contain anything else, even
+    // this data directory.
     let inside = theirs.filter(is_new).filter_map(|one| fs::read_dir(one.dir).ok()).flatten();
     let is_its = |entry: &fs::DirEntry| entry.file_name().as_encoded_bytes().starts_with(b"PG_");
     inside.flatten().filter(is_its).map(|entry| entry.path()).filter(|dir| dir.is_dir()).collect()
 }
 
-/// Replays the log, and ends it at the target: started as a standby the server has nothing more to replay. Returns where
-/// that is.
+/// Replays WAL to the target and truncates it there, so that the server has nothing more to replay
+/// when started as a standby. Returns the end LSN.
 ///
 /// # Errors
 /// The target was not reached. The data directory can be restored again.
@@ -312,10 +313,11 @@ async fn halt_at(order: &Order<'_>, place: &Place, watched: &Watched) -> Result<
     }
 }
 
-/// Changes the `-c` options of a server just before it starts. It is given the directory beside the data.
+/// Changes the `-c` options of a server just before it starts. It receives the spool directory.
 pub type Adjust<'a> = &'a (dyn Fn(&Path, &mut Vec<(String, String)>) -> io::Result<()> + Sync);
 
-/// Runs a standby that replays WAL as it arrives, until `look` returns. It has at least the limits `least`.
+/// Runs a standby that replays WAL as it arrives, until the callback returns. Its limits are at
+/// least `least`.
 ///
 /// # Errors
 /// PostgreSQL cannot continue from this data.
@@ -338,9 +340,10 @@ pub async fn follow_with<'a, T>(
 /// The kind of server that replays.
 #[derive(Clone, Copy)]
 enum How<'a> {
-    /// It is promoted at the target.
+    /// A server that is promoted at the target.
     Opens,
-    /// The same, isolated from the rest of the machine: see [`recover_and`].
+    /// A server that is promoted at the target and isolated from the rest of the machine: see
+    /// [`recover_and`].
     Apart(&'a Path),
     /// A hot standby that pauses at the target.
     Waits,
@@ -348,9 +351,11 @@ enum How<'a> {
     Follows(Adjust<'a>),
 }
 
-/// Replays the log, and has `look` do something with the server before it is shut down: at the socket in the directory that
-/// it is told, everybody who may open that is let in. With `apart` the server has no network and little memory, comes last
-/// for processor and disk, and what it makes is not safe from a loss of power; that directory is for files of the log.
+/// Replays WAL, then runs the callback before the server is shut down. The callback receives the
+/// socket directory. Any user who can open that socket is trusted.
+///
+/// If an isolation directory is given, WAL files are fetched into it, and the server runs with no
+/// network, little memory, the lowest CPU and I/O priority, and no protection against power loss.
 ///
 /// # Errors
 /// As [`recover`].
@@ -373,7 +378,7 @@ pub async fn recover_and<'a, T>(
     }
 }
 
-/// Runs the server once. `look` is taken when the server accepts connections.
+/// Runs the server once. The callback is taken when the server accepts connections.
 async fn replay_once<'a, T>(
     order: &Order<'_>,
     place: &Place,
@@ -392,7 +397,7 @@ async fn replay_once<'a, T>(
     let _held = spool::hold(order.user, &spool).await.map_err(at(&spool))?;
     let left = spool::left_by_server(order.user, order.data).map_err(at(order.data))?;
     if follows && server_in(order.data).is_some() {
-        // The agent has started it since, and owns its files.
+        // The agent has started a server in the meantime, and owns its files.
         return Err(at(order.data)(io::Error::other("a server is running in this directory")));
     }
     standalone::detach(order.data, order.user, None)?;
@@ -432,7 +437,8 @@ async fn replay_once<'a, T>(
         ended
     };
     let working = async {
-        // A standby waits for ever for log that it needs before it opens: it is watched from its start to its end.
+        // A standby waits indefinitely for WAL that it needs before it accepts connections, so it
+        // is monitored from start to exit.
         if !follows {
             opened(order, &left, &over).await?;
         }
@@ -456,7 +462,7 @@ async fn replay_once<'a, T>(
     };
     // A hot standby checks its limits itself.
     let checked = matches!(how, How::Opens | How::Apart(_)).then_some(&*limits);
-    // The server ends when nobody waits for it any more.
+    // The server is terminated when its future is dropped.
     let (ended, done) = tokio::select! {
         both = async { tokio::join!(serving, working) } => both,
         failed = fetch::serve(listener, log, order, watched, follows, checked) => {
@@ -507,14 +513,14 @@ async fn replay_once<'a, T>(
     Err(Error::Recovery { why: told.unwrap_or(why), log: last })
 }
 
-/// Of this path, for [`Result::map_err`].
+/// Returns a closure for [`Result::map_err`] that adds the path to an I/O error.
 fn at(path: &Path) -> impl FnOnce(io::Error) -> Error {
     let path = path.to_owned();
     move |why| Error::File { path, why }
 }
 
-/// Makes the files that the server needs besides its data, with the rights of its user. Returns where it asks for the
-/// log, and the main configuration file of a standby that follows.
+/// Creates the files that the server needs besides its data, with the privileges of its OS user.
+/// Returns the listener for WAL requests and, for a standby cluster, the main configuration file.
 fn prepare(
     order: &Order<'_>,
     spool: &Path,
@@ -547,8 +553,8 @@ fn prepare(
     prepared.map_err(at(spool))?
 }
 
-/// This program where the user of PostgreSQL can run it: it may lie in the home directory of somebody else, and then a
-/// copy of it lies beside the data.
+/// Returns a path at which PostgreSQL's OS user can run this program. If the original is
+/// inaccessible, for example in another user's home directory, it is copied to the spool directory.
 async fn runnable(order: &Order<'_>, spool: &Path) -> Result<PathBuf, Error> {
     let runs = async |program: &Path| {
         Command::new(program, order.user, SAY).arg("--version").run_ok().await.map(drop)
@@ -574,11 +580,12 @@ async fn runnable(order: &Order<'_>, spool: &Path) -> Result<PathBuf, Error> {
     }
 }
 
-/// Waits until the server has replayed the log. `left` is the lock file of one that was killed before.
+/// Waits until the server has finished recovery. `left` is the content of the lock file left by a
+/// killed server.
 async fn opened(order: &Order<'_>, left: &str, over: &AtomicBool) -> Result<(), String> {
     let lock_file = order.data.join("postmaster.pid");
     loop {
-        // The eighth line is its state (PostgreSQL manual, section 73.1).
+        // The eighth line is the server's status (PostgreSQL manual, section 73.1).
         let said = files::as_user(order.user, &lock_file, || files::read_if_exists(&lock_file));
         let said = said.ok().flatten().and_then(|bytes| String::from_utf8(bytes).ok());
         let said = said.filter(|said| said != left).unwrap_or_default();
@@ -592,7 +599,8 @@ async fn opened(order: &Order<'_>, left: &str, over: &AtomicBool) -> Result<(), 
     }
 }
 
-/// The server with a socket in this directory, which lets everybody in who may open that.
+/// Returns the connection target for a recovery server with its socket in this directory. That
+/// server uses trust authentication.
 pub(crate) fn server_at(socket_dir: PathBuf) -> Server {
     let login = Password::new("none").map(|password| Login::new(SUPERUSER, password));
     let (Some(Ok(login)), Ok(port)) = (login, PORT.parse()) else {
@@ -602,7 +610,7 @@ pub(crate) fn server_at(socket_dir: PathBuf) -> Server {
     Server { socket_dir, port, login, dbname, access }
 }
 
-/// Waits until the server stands at the target, and asks where that is.
+/// Waits until the server has paused at the target, and returns the replay LSN.
 async fn waits(data: &Path, socket_dir: PathBuf) -> Result<Lsn, String> {
     let mut session = Session::new(server_at(socket_dir), ANSWER);
     let ask = "SELECT r AS recovers, CASE WHEN r THEN pg_is_wal_replay_paused() ELSE false END AS waits, \
@@ -611,7 +619,8 @@ async fn waits(data: &Path, socket_dir: PathBuf) -> Result<Lsn, String> {
         if let Ok(row) = session.row(ask).await {
             match (row.flag("recovers"), row.flag("waits"), row.lsn("here")) {
                 (Ok(true), Ok(true), Ok(here)) => return Ok(here),
-                // Where it cannot answer yet it does not wait at the target, and opens.
+                // If the server cannot accept connections yet at the target, it is promoted instead
+                // of pausing.
                 (Ok(false), ..) => {
                     return Err("it could not wait there, too close behind the base backup: name a moment a little \
                                 later, or one before that backup"
@@ -625,7 +634,7 @@ async fn waits(data: &Path, socket_dir: PathBuf) -> Result<Lsn, String> {
     Err("it has ended before that".to_owned())
 }
 
-/// Options of the server, which are stronger than every file.
+/// Returns the server's command-line options, which override all configuration files.
 fn settings(
     order: &Order<'_>,
     program: &Path,
@@ -633,7 +642,7 @@ fn settings(
     conf: Option<&Path>,
     how: How<'_>,
 ) -> Vec<(&'static str, String)> {
-    // PostgreSQL puts names in where there is a `%`, and a shell runs it.
+    // PostgreSQL substitutes `%` placeholders, and a shell runs the command.
     let quoted = |path: &Path| quote(&path.to_string_lossy()).replace('%', "%%");
     let (program, socket) = (quoted(program), quoted(&spool.join(LOG)));
     let recovery = Recovery {
@@ -652,7 +661,7 @@ fn settings(
         ("ssl", "off"),
         ("logging_collector", "off"),
         ("log_destination", "stderr"),
-        // What it says is read.
+        // The server log is parsed.
         ("lc_messages", "C"),
         ("log_min_messages", "warning"),
         ("synchronous_standby_names", ""),
@@ -660,10 +669,11 @@ fn settings(
         ("primary_slot_name", ""),
         ("recovery_min_apply_delay", "0"),
         ("external_pid_file", ""),
-        // They would tidy the cluster's own archive.
+        // These commands would delete from the cluster's own archive.
         ("archive_cleanup_command", ""),
         ("recovery_end_command", ""),
-        // Subscriptions would take what is meant for the cluster itself, and jobs of extensions would run twice.
+        // Subscriptions would consume changes meant for the cluster itself, and jobs of extensions
+        // would run twice.
         ("max_logical_replication_workers", "0"),
         ("max_worker_processes", "0"),
     ];
@@ -680,10 +690,10 @@ fn settings(
     }
     if matches!(how, How::Follows(_)) {
         all.push(("wal_retrieve_retry_interval", "1s".to_owned()));
-        // So long it waits for a primary that is silent, before it asks the sites.
+        // Time to wait for an unresponsive primary before falling back to the repositories.
         all.push(("wal_receiver_timeout", "10s".to_owned()));
     }
-    // A file may name the directory that the data was in.
+    // A configuration file may name the original data directory.
     all.push(("data_directory", text(order.data)));
     all.push(("unix_socket_directories", text(spool)));
     all.push(("hba_file", text(&spool.join(RULES))));

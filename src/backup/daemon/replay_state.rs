@@ -18,7 +18,7 @@ const QUERY: &str = "SELECT r AS recovery, coalesce(pg_last_wal_replay_lsn(), '0
 /// The state of replay at one moment.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Sample {
-    /// False if somebody has promoted the server by hand.
+    /// False if the server was promoted manually.
     pub(super) in_recovery: bool,
     /// PostgreSQL pauses when the WAL requires higher limits than it was started with.
     pub(super) paused: bool,
@@ -50,7 +50,7 @@ impl Sample {
 pub(super) struct Progress {
     pub(super) replayed: Lsn,
     pub(super) advanced_at: Instant,
-    /// Whether the server was seen to wait for WAL at this LSN.
+    /// Whether the server was observed waiting for WAL at this LSN.
     exhausted: bool,
 }
 
@@ -69,7 +69,8 @@ impl Progress {
         advanced
     }
 
-    /// Whether no WAL has been available for `time`. A recovery conflict or a slow download is not that.
+    /// Checks whether no WAL has been available for `time`. A recovery conflict or a slow download
+    /// does not count.
     pub(super) fn is_exhausted_for(&self, time: Duration, now: Instant) -> bool {
         self.exhausted && now.duration_since(self.advanced_at) >= time
     }

@@ -1,4 +1,4 @@
-//! Connects the backup loops to the control plane's refresh token and to the end of the process.
+//! Connects the backup schedulers to the control plane's refresh token and to process shutdown.
 
 use std::time::Duration;
 
@@ -13,13 +13,14 @@ use crate::keep::Signals;
 
 const STATUS_INTERVAL: Duration = Duration::from_secs(2);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
-/// A token stays valid this long without an answer, so that an election does not start polling of the repositories.
+/// Time for which a token stays valid without a response, so that a Raft election does not trigger
+/// polling of the repositories.
 const TOKEN_LIFETIME: Duration = Duration::from_secs(30);
 const PARENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest wait for the last WAL to be archived before the process exits.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The backup loops of this node's members.
+/// The backup schedulers of this node's members.
 #[derive(Default)]
 pub(super) struct Keepers {
     pub(super) tasks: JoinSet<()>,
@@ -34,7 +35,8 @@ impl Keepers {
         Signals { refresh_token, stopping: self.stopping.subscribe() }
     }
 
-    /// Runs until the daemon exits or asks this process to, then lets the primaries archive their last WAL.
+    /// Runs until the daemon exits or signals this process, then lets the primaries archive their
+    /// last WAL.
     pub(super) async fn run(self) {
         let parent = nix::unistd::getppid();
         let orphaned = async {

@@ -1,7 +1,9 @@
-//! The directory of a recovery beside its data, and who works on that data.
+//! The spool directory of a recovery, next to its data directory, and the check whether that data
+//! directory is in use.
 //!
-//! A recovery that is killed or fails leaves this directory and the lock file of its server behind. So it holds a lock on
-//! the directory, which ends with its process.
+//! A recovery that is killed or fails leaves this directory and its server's lock file behind. A
+//! running recovery therefore holds a lock on the directory, which is released when its process
+//! exits.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -17,10 +19,10 @@ use super::beside;
 use crate::restore::server_in;
 
 const LOCK_FILE: &str = "postmaster.pid";
-/// Whoever only looks has the lock for a moment.
+/// Timeout for acquiring the lock. A process that only tests the lock holds it briefly.
 const MOMENT: Duration = Duration::from_secs(2);
 
-/// There is room for a few files of the log.
+/// Returns the spool directory of a data directory. Its location has space for a few WAL files.
 pub(super) fn of(data: &Path) -> PathBuf {
     let mut name = data.file_name().unwrap_or_default().to_owned();
     name.push(".recovery");
@@ -31,10 +33,11 @@ fn open(spool: &Path) -> io::Result<File> {
     File::options().read(true).custom_flags(libc::O_DIRECTORY).open(spool)
 }
 
-/// Makes it an empty one, which is the caller's as long as the file is open.
+/// Creates, locks and empties the spool directory. The lock is held while the returned file is
+/// open.
 ///
 /// # Errors
-/// Another recovery has it, or it cannot be made.
+/// Another recovery holds the lock, or the directory cannot be created.
 pub(super) async fn hold(user: &OsUser, spool: &Path) -> io::Result<File> {
     beside::make(user, spool)?;
     let (held, begun) = (user.act(|| open(spool))??, Instant::now());
@@ -50,17 +53,18 @@ pub(super) async fn hold(user: &OsUser, spool: &Path) -> io::Result<File> {
     }
 }
 
-/// Whether this lock file is known not to be a recovery's. The fifth line is the directory of the server's socket, once it
-/// has one.
+/// Checks whether a lock file certainly belongs to a server other than a recovery. Its fifth line
+/// is the server's socket directory, once there is one.
 fn is_of_another(lock: &str, data: &Path) -> bool {
     lock.lines().nth(4).is_some_and(|socket| !socket.is_empty() && Path::new(socket) != of(data))
 }
 
-/// The text of the lock file that is there before a server starts. That of a killed recovery goes: PostgreSQL does not
-/// start while it is empty, or while any process of its user has that number, even a dead one.
+/// Returns the content of the lock file that exists before a server starts. The lock file of a
+/// killed recovery is removed: PostgreSQL does not start if the file is empty, or if any process of
+/// its user has that PID, even a zombie.
 ///
 /// # Errors
-/// It cannot be read or removed.
+/// The file cannot be read or removed.
 pub(super) fn left_by_server(user: &OsUser, data: &Path) -> io::Result<String> {
     let file = data.join(LOCK_FILE);
     let is_unused = server_in(data).is_none();
@@ -72,13 +76,13 @@ pub(super) fn left_by_server(user: &OsUser, data: &Path) -> io::Result<String> {
     })?
 }
 
-/// Does not block on a FIFO that PostgreSQL's user has put in its place.
+/// Reads the lock file without blocking on a FIFO that PostgreSQL's user may have put in its place.
 fn read_lock_file(file: &Path) -> io::Result<Option<String>> {
     let content = files::read_if_exists(file).map_err(io::Error::other)?;
     Ok(content.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
 }
 
-/// Whether a recovery or another PostgreSQL works on this data, or may.
+/// Checks whether a recovery or another PostgreSQL server is, or may be, using this data directory.
 pub fn is_in_use(data: &Path) -> bool {
     let (spool, file) = (of(data), data.join(LOCK_FILE));
     match open(&spool) {

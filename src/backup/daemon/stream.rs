@@ -1,8 +1,9 @@
-//! A member that follows another data centre streams from the primary there.
+//! Streaming replication from the primary in another data center to a member of a standby cluster.
 //!
-//! The sites still say whom it follows, on which timeline, and have what it misses. So it needs no slot, and a line that is
-//! down fills no disk. The primary is looked for here, not by PostgreSQL: a walreceiver waits for ever at a server that
-//! hangs, and tells nobody why it is not let in.
+//! The repositories still determine which cluster and timeline to follow, and supply any WAL that
+//! streaming misses. So no replication slot is needed, and a network outage fills no disk. This
+//! module finds the primary instead of leaving that to PostgreSQL, because a walreceiver waits
+//! indefinitely on a hung server and does not report why it was rejected.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -19,34 +20,36 @@ use tracing::info;
 
 use super::recover::{Order, SOURCE};
 
-/// Longest wait for a member of the other data centre.
+/// Timeout for querying a member in the other data center.
 const ANSWER: Duration = Duration::from_secs(5);
-/// So often no primary is found before people are told: a switchover there is no alarm here.
+/// Number of consecutive failures to find the primary before a problem is reported, so that a
+/// remote switchover raises no alarm here.
 const MISSES_MAX: u32 = 2;
 
-/// Where one running server streams from.
+/// Manages the `primary_conninfo` of one running server.
 pub(super) struct Stream<'a> {
     pub(super) settings: &'a quorate_config::Stream,
     pub(super) member: &'a quorate_config::Member,
     pub(super) order: &'a Order<'a>,
     pub(super) system: SystemId,
-    /// The directory beside the data.
+    /// The recovery's spool directory.
     pub(super) spool: PathBuf,
     pub(super) state: State,
 }
 
 #[derive(Default)]
 pub(super) struct State {
-    /// What the server was told last.
+    /// The `primary_conninfo` that was last written.
     told: String,
-    /// Whether it may not have heard that.
+    /// Whether the server may not have reloaded that value yet.
     is_unsure: bool,
     misses: u32,
     why: String,
 }
 
 impl Stream<'_> {
-    /// Leads a server that does not stream to the primary, if it is `wanted`; else away from it.
+    /// Points a server that is not streaming at the primary if streaming is `wanted`. Otherwise
+    /// clears its `primary_conninfo`.
     pub(super) async fn keep(&mut self, session: &mut Session, wanted: bool, streams: bool) {
         let found = match (wanted, streams) {
             (false, _) => Ok(String::new()),
@@ -60,7 +63,7 @@ impl Stream<'_> {
         }
     }
 
-    /// Why it does not stream, once that lasts.
+    /// Returns why the server is not streaming, once the failure has persisted.
     pub(super) fn problem(&self) -> Option<String> {
         let State { misses, why, .. } = &self.state;
         (*misses >= MISSES_MAX).then(|| {
@@ -87,9 +90,9 @@ impl Stream<'_> {
         written.map(|_| path).map_err(|error| error.to_string())
     }
 
-    /// The connection string of the primary, or what each member said.
+    /// Returns the connection string of the primary, or the errors of all members.
     async fn find(&self) -> Result<String, String> {
-        // Anew each time, so that a new password needs no restart.
+        // Read the password each time, so that a new one needs no restart.
         let password = self.member.stream_password(self.settings).map_err(|e| e.to_string())?;
         let password = Password::new(password.expose()).ok_or("the password cannot be used")?;
         let login = Login::new(&self.settings.user, password).map_err(|e| e.to_string())?;
@@ -102,7 +105,8 @@ impl Stream<'_> {
                 leads.map(|()| conninfo).map_err(|why| drop(tell.send(format!("{address}: {why}"))))
             })
         });
-        // Whoever is silent does not hold up the answer of the primary.
+        // Take the first success, so that an unresponsive member does not delay finding the
+        // primary.
         let found = select_ok(asked).await.map(|(conninfo, _)| conninfo);
         found.map_err(|()| {
             let mut said: Vec<_> = told.try_iter().collect();
@@ -113,7 +117,7 @@ impl Stream<'_> {
 
     fn conninfo(&self, address: &Address, passfile: &str) -> String {
         let port = address.port().to_string();
-        // A standby may be cut off from its primary, and would hold this one back.
+        // A remote standby may be cut off from its primary, and would hold this server back.
         let primary = if self.order.binaries.major() >= 14 { "primary" } else { "read-write" };
         let own = [
             ("host", address.host()),
@@ -128,7 +132,8 @@ impl Stream<'_> {
         conf::conninfo(own.into_iter().chain(encryption))
     }
 
-    /// Whether this is the way to the primary of the timeline that the sites name.
+    /// Checks that the connection string leads to this cluster's primary, on the timeline that the
+    /// repositories specify.
     async fn leads(&self, conninfo: &str) -> Result<(), String> {
         let psql = Command::new(&self.order.binaries.program("psql"), self.order.user, ANSWER);
         let conninfo = format!("{conninfo} replication=true");

@@ -1,7 +1,7 @@
-//! A copy of a cluster's data from the backups of a tool of the operator's, such as pgBackRest.
+//! Clones a member from the backups of an external tool, such as pgBackRest.
 //!
-//! One command gives the files, and another one the log. A member has no `restore_command`, so all that the tool has of
-//! the log is fetched here; the rest comes from the primary.
+//! One command restores the files and another fetches WAL. A member has no `restore_command`, so
+//! all WAL that the tool has is fetched here. The rest comes from the primary.
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -21,31 +21,32 @@ use tokio::time::sleep;
 use super::copy::{Error, Order, say_once, useless};
 use crate::base::Progress;
 
-/// Longest time for a command. The agent ends one that writes nothing long before.
+/// Timeout for one command. The agent terminates a command that writes nothing much sooner.
 const LIMIT: Duration = Duration::from_secs(24 * 3600);
-/// How often is looked how much it has written.
+/// Interval between measurements of how much the command has written.
 const LOOK: Duration = Duration::from_secs(2);
 
-/// The agent kills this process when it gives up, and the system then ends the shell alone. What that has started must not
-/// go on writing where the next copy is made.
+/// Shell prefix that kills the process group when the shell exits. To abort a copy the agent kills
+/// this process, and the kernel then kills only the shell. Its children must not continue writing
+/// where the next copy is made.
 const ENDS_WITH_SHELL: &str =
     "(while kill -0 $$; do sleep 0.1; done; kill -s KILL -- -$$) >/dev/null 2>&1 &";
 
-/// The commands, and what they work on.
+/// The restore commands of the external tool, and the copy that they perform.
 struct Tool<'a> {
     commands: &'a RestoreCommands,
     user: &'a OsUser,
     order: &'a Order,
 }
 
-/// Makes the copy.
+/// Clones the member with the external commands, and reports progress.
 pub(super) async fn copy(
     commands: &RestoreCommands,
     own: &Member,
     user: &OsUser,
     order: &Order,
 ) -> Result<(), Error> {
-    // A tool puts them where they were, and there is the member's old data.
+    // A tool restores tablespaces to their original locations, which hold the member's old data.
     if !order.tablespaces.is_empty() {
         return useless("restore_files_command is not used for a cluster with tablespaces");
     }
@@ -57,7 +58,7 @@ pub(super) async fn copy(
 }
 
 impl Tool<'_> {
-    /// A shell of PostgreSQL's user.
+    /// Returns a shell command that runs as PostgreSQL's OS user.
     fn shell(&self, line: &str) -> Command {
         Command::new(Path::new("/bin/sh"), self.user, LIMIT)
             .args(["-c", line])
@@ -66,7 +67,7 @@ impl Tool<'_> {
             .env("QUORATE_DATA", &self.order.into)
     }
 
-    /// Fetches a file into the directory of the log. Returns whether the tool has it.
+    /// Fetches a file into `pg_wal`. Returns whether the tool has it.
     async fn fetch(&self, name: &str) -> Result<bool, Error> {
         let to = self.order.into.join("pg_wal").join(name);
         let line = self.commands.log.replace("%f", name).replace("%p", "\"$QUORATE_TO\"");
@@ -78,7 +79,7 @@ impl Tool<'_> {
         Ok(ended.success && to.exists())
     }
 
-    /// What belongs to the user of PostgreSQL is touched with the rights of that user alone.
+    /// Runs a file operation with only the privileges of PostgreSQL's OS user, who owns the files.
     fn act<T: Send>(
         &self,
         path: &Path,
@@ -109,7 +110,8 @@ impl Tool<'_> {
         self.fetch(&history::file_name(timeline)).await?;
         let history = history::read(&wal, timeline)?;
         let history = history.unwrap_or(History { timeline, entries: Vec::new() });
-        // That of a standby says in its control file where it ends, and that of a primary in the archive.
+        // The end of a standby's backup is in its control file. The end of a primary's backup is in
+        // the archived backup history file.
         let first = Segment::of(from, start, bytes).file_name(bytes);
         let told = format!("{first}.{:08X}.backup", start.0 % bytes);
         let mut stop = control.min_recovery.max(start);
@@ -126,7 +128,7 @@ impl Tool<'_> {
             self.fetch(&history::file_name(entry.timeline)).await?;
         }
         if timeline > from {
-            // A server that starts counts up without a gap.
+            // At startup, PostgreSQL probes timeline IDs upward and stops at the first gap.
             let own = wal.join(history::file_name(timeline));
             self.act(&own, || fs::remove_file(&own))?;
             history::fill_below(&wal, from, timeline, self.user)?;
@@ -134,7 +136,7 @@ impl Tool<'_> {
         }
         let mut end = Lsn(start.0 - start.0 % bytes);
         loop {
-            // A segment is read by the newest timeline that begins in it.
+            // A segment is read from the newest timeline that begins in it.
             let by = history.timeline_of(Lsn(end.0 + bytes - 1));
             if !self.fetch(&Segment::of(by, end, bytes).file_name(bytes)).await? {
                 break;
@@ -154,7 +156,8 @@ impl Tool<'_> {
         Ok(())
     }
 
-    /// Takes away what the tool has prepared for a recovery of its own, and makes the directory of the log where it is to be.
+    /// Removes what the tool prepared for its own recovery, and creates the WAL directory at its
+    /// configured location.
     fn prepare(&self, wal: &Path) -> io::Result<()> {
         let gone = |removed: io::Result<()>| match removed {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -167,7 +170,8 @@ impl Tool<'_> {
         let slots = self.order.into.join("pg_replslot");
         gone(fs::remove_dir_all(&slots))?;
         fs::create_dir(&slots)?;
-        // Of a link only the link goes: it leads to the log of whoever was backed up.
+        // If `pg_wal` is a symlink, only the link is removed: it points to the WAL of the server
+        // that was backed up.
         gone(fs::remove_dir_all(wal))?;
         if let Some(elsewhere) = &self.order.wal {
             std::os::unix::fs::symlink(elsewhere, wal)?;
@@ -176,7 +180,7 @@ impl Tool<'_> {
     }
 }
 
-/// A position that a line of a label names.
+/// Parses the LSN in the line of a backup label that has this key.
 fn position(label: &str, key: &str) -> Option<Lsn> {
     value(label, key)?.parse().ok()
 }
@@ -186,13 +190,13 @@ fn value<'a>(label: &'a str, key: &str) -> Option<&'a str> {
     rest.split_whitespace().next()
 }
 
-/// Where the log of a backup begins, by its label.
+/// Returns the start LSN and timeline from a backup label.
 fn begins(label: &str) -> Option<(Lsn, Timeline)> {
     let timeline = value(label, "START TIMELINE")?.parse().ok()?;
     Some((position(label, "START WAL LOCATION")?, Timeline(timeline)))
 }
 
-/// Says how much is there whenever that changes, until it is dropped.
+/// Prints the number of bytes written whenever it changes, until dropped.
 async fn say(order: &Order, user: &OsUser) {
     let progress = Progress::default();
     loop {
@@ -209,7 +213,7 @@ async fn say(order: &Order, user: &OsUser) {
     }
 }
 
-/// Bytes that the files below a directory take.
+/// Returns the disk usage of the files under a directory, in bytes.
 fn written(dir: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt as _;
     let bytes = |entry: fs::DirEntry| match entry.metadata() {

@@ -1,8 +1,8 @@
-//! A restore beside the data of a member, to see whether all is well: whether every block and the whole log are there,
-//! whether PostgreSQL comes up with them, and what it says of its tables.
+//! Runs a test restore next to a member's data directory. It verifies that every block and all WAL
+//! are present, that PostgreSQL starts with them, and that the tables pass their checks.
 //!
-//! The server has no network and little memory, and comes last for processor and disk. What is left of one trial makes
-//! the next one quick. It is removed as soon as the disk has better use for the room.
+//! The server has no network, little memory, and the lowest CPU and I/O priority. The files of one
+//! test restore are kept to speed up the next, and are removed as soon as disk space runs low.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -33,34 +33,35 @@ use crate::log::{Reach, now};
 use crate::restore::{self, Target, choose};
 use crate::trial::{Selection, Skipped, Source, Trial};
 
-/// Bytes a second where the operator sets no limit for backups: nobody waits for a trial.
+/// Rate limit if none is configured for backups. A test restore is not urgent.
 const PACE: u64 = 50 << 20;
-/// Longest wait for the log of a backup, and how often it is looked for.
+/// Timeout for the WAL of a backup to be archived. The next constant is the polling interval.
 const LOG_WAIT: Duration = Duration::from_secs(30);
 const LOG_LOOK: Duration = Duration::from_millis(500);
-/// How often the room on the disk is looked at while a restore is tried.
+/// Interval between disk space checks during a test restore.
 const LOOK: Duration = Duration::from_secs(2);
-/// The same while there is only what the last one has left.
+/// Interval between disk space checks while only the files of the last test restore remain.
 const LOOK_SELDOM: Duration = Duration::from_secs(30);
-/// Longest time for each of the checks.
+/// Timeout for each table check.
 const CHECK: Duration = Duration::from_secs(3 * 24 * 3600);
-/// What is kept free besides the data, for the log that is replayed.
+/// Maximum disk space reserved for replayed WAL, in addition to the data.
 const LOG_BYTES: u64 = 1 << 30;
-/// `pg_amcheck` ends with this if it has found something (its source, `main`); with 1 if it could not look.
+/// Exit status of `pg_amcheck` when it found a problem (see `main` in its source). Status 1 means
+/// that it could not run the checks.
 const FOUND: &str = "exit status: 2";
-/// In the directory of trials: whoever has it locked works there.
+/// Lock file in the test restore directory, held by the process that works there.
 const LOCK: &str = "lock";
-/// Most letters of what a program has said that are told.
+/// Maximum number of characters of a program's output that are reported.
 const SAID_MAX: usize = 300;
 
-/// Where, as whom and how a member's node tries restores.
+/// Directories, OS user and settings for the test restores of one member.
 #[derive(Debug, Clone)]
 pub struct Ground {
-    /// A directory beside the data.
+    /// Work directory next to the data directory.
     dir: PathBuf,
-    /// Files of the log, where nobody but this process writes.
+    /// Directory for fetched WAL files, writable only by this process.
     log: PathBuf,
-    /// The data of the member.
+    /// The member's data directory.
     beside: PathBuf,
     run_as: Option<String>,
     bin_dir: Option<PathBuf>,
@@ -71,19 +72,19 @@ pub struct Ground {
     retention: Duration,
 }
 
-/// How far a trial is, for people who wait.
+/// Progress of a test restore, for display.
 #[derive(Debug, Default)]
 pub struct Steps {
-    /// The check of the repositories.
+    /// Progress of the repository check.
     pub check: Progress,
-    /// The files.
+    /// Progress of restoring the files.
     pub files: Arc<Progress>,
-    /// The log.
+    /// Progress of WAL replay.
     pub log: Watched,
     looks: AtomicBool,
 }
 
-/// What came of looking: what was looked at, and what is wrong.
+/// Result of a test restore: the checks that ran or were skipped, and any damage.
 #[derive(Debug, Default)]
 struct Findings {
     checked: Vec<String>,
@@ -91,14 +92,14 @@ struct Findings {
     damage: Option<String>,
 }
 
-/// Where a member's restores are tried.
+/// Returns the test restore directory of a member.
 fn dir(member: &quorate_config::Member) -> PathBuf {
     let mut name = member.data_dir.file_name().unwrap_or_default().to_owned();
     name.push(".trial");
     member.data_dir.with_file_name(name)
 }
 
-/// Removes what trials have left, where none is to come any more.
+/// Removes the files of past test restores when no more are going to run.
 pub async fn forget(member: &quorate_config::Member) {
     let (dir, run_as) = (dir(member), member.run_as.clone());
     let forget = move || {
@@ -113,7 +114,6 @@ pub async fn forget(member: &quorate_config::Member) {
 }
 
 impl Ground {
-    /// That of a member.
     pub fn of(
         member: &quorate_config::Member,
         config: &Config,
@@ -133,7 +133,7 @@ impl Ground {
     }
 }
 
-/// How the process for backups tries restores, when it is to.
+/// Returns the callback with which the backup scheduler runs automatic test restores.
 pub fn by_itself(ground: Ground) -> Try {
     Arc::new(move |member, place| {
         let ground = ground.clone();
@@ -242,13 +242,13 @@ async fn attempt(
     Ok((trial, source.report))
 }
 
-/// Removes what a trial has left as soon as the disk has better use for the room.
+/// Removes the files of the last test restore whenever disk space runs low.
 pub async fn make_room(ground: Ground) {
     loop {
         let why = ground.filling_up(LOOK_SELDOM).await;
         let Ok(user) = OsUser::resolve(ground.run_as.as_deref()) else { return };
         let (own, of) = (ground.clone(), user.clone());
-        // While one is tried it looks after the room itself.
+        // A running test restore monitors disk space itself.
         let idle = spawn_blocking(move || own.dir.exists() && own.lock(&of).is_ok());
         if idle.await.unwrap_or(false) {
             info!(dir = %ground.dir.display(), why, "what a trial restore has left is removed");
@@ -259,7 +259,8 @@ pub async fn make_room(ground: Ground) {
 }
 
 impl Ground {
-    /// Makes the directory, if there is room for `needed` bytes. It is this process's until the file is closed.
+    /// Creates and locks the work directory, and checks that there is space for `needed` bytes. The
+    /// lock is held until the returned file is closed.
     fn enter(&self, user: &OsUser, needed: u64, whole: bool) -> Result<File, String> {
         let of = |error: io::Error| format!("{}: {error}", self.dir.display());
         beside::make(user, &self.dir).map_err(of)?;
@@ -298,7 +299,7 @@ impl Ground {
         Ok(file)
     }
 
-    /// Waits until the disk has little room left.
+    /// Waits until disk space is low, and returns a message that says so.
     async fn filling_up(&self, pause: Duration) -> String {
         loop {
             sleep(pause).await;
@@ -312,7 +313,7 @@ impl Ground {
         }
     }
 
-    /// Gives all room back.
+    /// Removes all files of the test restore.
     async fn leave(&self, user: &OsUser) {
         let (own, user) = (self.clone(), user.clone());
         let left = spawn_blocking(move || {
@@ -324,7 +325,8 @@ impl Ground {
         }
     }
 
-    /// Restores and looks. An error says nothing of the backup.
+    /// Restores the backup, replays WAL and checks the tables. An error says nothing about the
+    /// backup.
     async fn restore(
         &self,
         place: &Place,
@@ -379,7 +381,8 @@ impl Ground {
             Ok(found) => found,
             Err(recover::Error::Recovery { why, log }) => {
                 let why = last_words(&why, &log);
-                // Neither a site that is away nor a want of this machine says anything of the backup.
+                // Neither an unreachable repository nor a local resource problem says anything
+                // about the backup.
                 if steps.log.was_away() || is_local(&log) {
                     return Err(why);
                 }
@@ -387,7 +390,7 @@ impl Ground {
             }
             Err(error) => return Err(error.to_string()),
         };
-        // PostgreSQL takes a record that it cannot read for the end of the log.
+        // PostgreSQL treats an unreadable record as the end of the WAL.
         let control = controldata::read(&binaries, user, &data).await;
         let control = control.map_err(|error| error.to_string())?;
         let (wal, newest) = (data.join("pg_wal"), control.newest_timeline());
@@ -446,7 +449,7 @@ impl Ground {
 }
 
 impl Steps {
-    /// The same in a few words.
+    /// Returns a one-line summary of the progress.
     pub fn said(&self) -> String {
         let (done, total) = (self.files.done.load(Relaxed), self.files.total.load(Relaxed));
         match (self.log.files.load(Relaxed), total) {
@@ -505,12 +508,13 @@ fn amcheck_findings(output: &Output) -> Findings {
     }
 }
 
-/// Whether PostgreSQL took something in the middle of the log for its end. At the very end a record may be incomplete.
+/// Checks whether PostgreSQL ended replay in the middle of the WAL. The very last record may be
+/// incomplete, so one segment is tolerated.
 fn ends_early(end: Lsn, log: Lsn, segment_bytes: u64) -> bool {
     end.0.saturating_add(segment_bytes) < log.0
 }
 
-/// What a server has ended with, where that is for want of something on this machine.
+/// Server log messages that indicate a missing resource on this machine.
 const LOCAL: [&str; 4] = [
     "No space left on device",
     "could not map anonymous shared memory",
@@ -522,7 +526,7 @@ fn is_local(log: &str) -> bool {
     LOCAL.iter().any(|words| log.contains(words))
 }
 
-/// Why PostgreSQL did not come up, in one line.
+/// Returns one line that explains why PostgreSQL failed to start.
 fn last_words(why: &str, log: &str) -> String {
     let is_end = |line: &&str| line.contains("FATAL:") || line.contains("PANIC:");
     match log.lines().rfind(is_end) {
@@ -531,12 +535,12 @@ fn last_words(why: &str, log: &str) -> String {
     }
 }
 
-/// Whether the answer of a query is `false`.
+/// Checks whether psql's output is the boolean `false`.
 fn is_false(answer: &str) -> bool {
     answer.trim() == "f"
 }
 
-/// What a program has said, in one line.
+/// Condenses a program's output to one line.
 fn excerpt(said: &Output) -> String {
     let text = if said.stderr.trim().is_empty() { &said.stdout } else { &said.stderr };
     let line = text.split_whitespace().collect::<Vec<_>>().join(" ");
@@ -544,7 +548,7 @@ fn excerpt(said: &Output) -> String {
     if cut.is_empty() { said.status.clone() } else { cut }
 }
 
-/// Bytes of all files below a directory.
+/// Returns the total size of the files under a directory.
 fn size(dir: &Path) -> u64 {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let of = |entry: fs::DirEntry| match entry.metadata() {

@@ -1,4 +1,5 @@
-//! A base backup as a tar file: unpacked, it is a data directory that PostgreSQL starts.
+//! Export of a base backup as a tar file, with the WAL that makes it consistent. Unpacked, it is a
+//! data directory that PostgreSQL can start.
 
 use std::collections::BTreeMap;
 use std::io::{self, Cursor, Read, Write};
@@ -20,10 +21,10 @@ use crate::keep::Place;
 
 /// Tablespaces are unpacked here, so that the archive writes to no absolute path.
 const TABLESPACES: &str = "tablespaces";
-/// Larger files are not taken for configuration files.
+/// Maximum size of a file that is treated as a configuration file.
 const CONFIGURATION_BYTES_MAX: u64 = 16 << 20;
 
-/// Writes a backup to `output`, and returns that.
+/// Writes a backup to `output` as a tar file. Returns the backup's summary and `output`.
 ///
 /// # Errors
 /// The backup or its WAL cannot be read. The control file comes last, so PostgreSQL does not start
@@ -52,8 +53,8 @@ pub async fn archive<W: Write + Send + 'static>(
     tokio::task::spawn_blocking(write).await.map_err(io::Error::other)?
 }
 
-/// The configuration files without the addresses, paths and standbys of the member that the
-/// backup is from, as after `hactl restore`.
+/// Removes the source member's addresses, paths and standbys from the configuration files, as
+/// `hactl restore` does.
 async fn standalone_configuration(place: &Place, manifest: &Manifest) -> Result<Changes, Error> {
     let is_configuration = |entry: &&Entry| {
         let path = entry.path.path();
@@ -145,7 +146,7 @@ impl<'a, W: Write> Writer<'a, W> {
         Ok(())
     }
 
-    /// The path in the archive: `pg_tblspc/N` becomes a link to `tablespaces/N`.
+    /// Maps a path to its path in the archive: `pg_tblspc/N` becomes a link to `tablespaces/N`.
     fn relocated(&self, path: &Path) -> PathBuf {
         let within = path.strip_prefix("pg_tblspc").ok().filter(|within| {
             let number = within.iter().next().and_then(|name| name.to_str()?.parse().ok());
@@ -189,8 +190,8 @@ impl<'a, W: Write> Writer<'a, W> {
     }
 }
 
-/// Exactly the bytes of one file. Where it was shorter while it was read, they are zeros, as in a
-/// restore: WAL replay sets that right.
+/// Reads exactly the recorded length of one file. If the file shrank during the backup, the rest is
+/// zeros, as in a restore: WAL replay corrects that.
 struct Content<'a, F> {
     next: F,
     part: Cursor<Vec<u8>>,

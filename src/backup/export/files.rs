@@ -1,4 +1,4 @@
-//! The contents of a backup's files, in the order of its manifest.
+//! Reads the contents of a backup's files, in manifest order.
 
 use std::collections::VecDeque;
 use std::collections::btree_map::{self, BTreeMap};
@@ -23,7 +23,8 @@ pub(super) struct Parts<'a> {
     manifest: &'a Manifest,
     shelf: Shelf,
     places: Box<dyn Iterator<Item = Option<Place>> + Send + 'a>,
-    /// Their frames refer to `packs`. `None` is a part that the file no longer had.
+    /// Parts whose frames refer to `packs`. `None` is a part that was truncated away during the
+    /// backup.
     batch: VecDeque<Option<Part>>,
     packs: Vec<String>,
     fetched: Option<Fetched>,
@@ -44,7 +45,8 @@ impl<'a> Parts<'a> {
         Self { sites, seal, manifest, shelf, places, batch, packs, fetched: None }
     }
 
-    /// The next part. It is shorter than its place in the file where the rest is zeros.
+    /// Returns the next part. Trailing zeros may be omitted, so it can be shorter than its range in
+    /// the file.
     pub(super) async fn next(&mut self) -> Result<Vec<u8>, Error> {
         if self.batch.is_empty() {
             self.fetch_batch().await?;

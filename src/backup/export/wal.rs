@@ -1,4 +1,4 @@
-//! A range of WAL as the files that an `archive_command` would have stored.
+//! Export of a WAL range as the files that an `archive_command` would have stored.
 
 use std::fs::File;
 use std::ops::Range;
@@ -16,9 +16,9 @@ use crate::log::{self, Gatherer, Reach};
 pub struct WalRange {
     /// The timeline to follow; its ancestors are included.
     pub timeline: Timeline,
-    /// The first position.
+    /// The first LSN.
     pub from: Lsn,
-    /// The position up to which WAL is needed; `None` for all that there is.
+    /// The LSN up to which WAL is needed; `None` for all archived WAL.
     pub to: Option<Lsn>,
     /// The cluster's WAL segment size.
     pub segment_bytes: u64,
@@ -45,7 +45,7 @@ impl Wal {
         Self::open(place, range, end.map(Lsn)).await
     }
 
-    /// The same, without any WAL after `cut`.
+    /// Like `segments`, but exports no WAL after `cut`.
     pub(super) async fn open(
         place: &Place,
         range: WalRange,
@@ -79,7 +79,7 @@ impl Wal {
         })
     }
 
-    /// The position where the exported WAL ends.
+    /// The LSN at which the exported WAL ends.
     pub fn end(&self) -> Lsn {
         self.end
     }

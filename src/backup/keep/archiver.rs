@@ -13,7 +13,7 @@ use crate::log::{IdleScanner, Mark, SLICE_BYTES, Shipper, Source, durable_end};
 /// After the server stops answering, `pg_wal` is checked for this long: a shutdown checkpoint can take minutes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The primary's WAL position at one tick.
+/// The primary's flush LSN at one tick.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct FlushPoint {
     pub(super) lsn: Lsn,
@@ -106,7 +106,7 @@ impl Archiver {
             (true, true) => self.intervals.settle.max(self.intervals.archive),
             (true, false) => self.intervals.idle,
         };
-        // A full slice is one request whenever it is sent.
+        // A full slice costs one request whenever it is sent.
         let has_full_slice = flush.lsn.0 / SLICE_BYTES > self.shipper.until().0 / SLICE_BYTES;
         // The first commit after idle WAL does not wait for an interval that an idle upload began.
         let resumes = !is_idle && !was_active;
@@ -142,7 +142,8 @@ impl Archiver {
         let (source, timeline) = (self.source.clone(), self.timeline);
         let flushed = self.latest.lsn.max(self.shipper.until());
         let end = spawn_blocking(move || durable_end(&source, timeline, flushed)).await;
-        // Later the files may have been rewound or replaced, so only a further valid record vouches for them.
+        // Later the files may have been rewound or replaced, so they are trusted only if a further
+        // valid record follows.
         if let Some(end) = end.ok().flatten().filter(|end| *end > flushed) {
             self.upload(end).await?;
         } else if is_first {

@@ -1,37 +1,34 @@
-//! Whether a base backup or a trial restore is due, and whose turn it is. Pure.
+//! Decides whether a base backup or test restore is due, and which member runs it. Performs no I/O.
 
 use std::time::Duration;
 
 use quorate_types::WallMillis;
 
-/// A mark that is older was left by somebody who was killed.
+/// Age at which a work marker is considered left behind by a killed process.
 const BUSY_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Time that the primary leaves standbys to start. A standby that polls does so every ten minutes.
 const PRIMARY_WAITS: Duration = Duration::from_secs(15 * 60);
 const PRIMARY_WAITS_FIRST: Duration = Duration::from_secs(30);
-/// Standbys begin one after the other, so that the second sees the mark of the first.
+/// Stagger between standbys, so that the second sees the work marker of the first.
 const APART: Duration = Duration::from_secs(5);
 const PLACES: u64 = 4;
 
-/// What is known of all members.
+/// The cluster-wide facts that decide whether work is due.
 #[derive(Debug, Clone, Copy)]
 pub struct Look {
-    /// The moment.
     pub now: WallMillis,
-    /// When the newest backup ended that a restore could use.
+    /// End time of the newest backup that a restore could use.
     pub newest: Option<WallMillis>,
-    /// Since when it is known that there is none.
+    /// Since when no usable backup is known to exist.
     pub none_since: WallMillis,
-    /// Since when another member takes one.
+    /// Time of another member's work marker, if there is one.
     pub busy: Option<WallMillis>,
 }
 
-/// What the member is.
+/// The member's role, which decides how long it waits before it starts due work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Turn {
-    /// It leads.
     Primary,
-    /// It follows.
     Standby,
 }
 
@@ -46,7 +43,7 @@ pub fn is_due(look: &Look, every: Duration, turn: Turn, member: &str) -> bool {
 
 /// When this member takes the next backup if no other has.
 pub(super) fn backup_turn(look: &Look, every: Duration, turn: Turn, member: &str) -> WallMillis {
-    // Without one that can be used there is nothing to wait for but the others.
+    // Without a usable backup, the member waits only for its turn.
     let (due, primary_waits) = match look.newest {
         Some(newest) => (newest.0.saturating_add(millis(every)), PRIMARY_WAITS),
         None => (look.none_since.0, PRIMARY_WAITS_FIRST),
@@ -64,7 +61,7 @@ pub(super) fn until(at: WallMillis, now: WallMillis) -> Duration {
     Duration::from_millis(at.0.saturating_sub(now.0))
 }
 
-/// Whether a restore should have been tried long ago.
+/// Checks whether a test restore is overdue by a whole interval.
 pub fn is_long_due(due: WallMillis, now: WallMillis, every: Duration) -> bool {
     now.0 >= due.0.saturating_add(millis(every))
 }
@@ -82,12 +79,12 @@ pub(super) fn is_busy(look: &Look) -> bool {
     look.busy.is_some_and(|at| until(look.now, at) < BUSY_MAX)
 }
 
-/// The name of a mark.
+/// Builds the name of a work marker.
 pub(super) fn name(member: &str, now: WallMillis) -> String {
     format!("{:013}-{member}", now.0)
 }
 
-/// Whose mark it is, and since when.
+/// Parses the name of a work marker into its member and time.
 pub(super) fn mark(name: &str) -> Option<(&str, WallMillis)> {
     let (since, who) = name.rsplit('/').next()?.split_once('-')?;
     Some((who, WallMillis(since.parse().ok()?)))
@@ -108,13 +105,13 @@ mod tests {
             none_since: WallMillis(10 * day - 10_000),
             busy: busy.map(WallMillis),
         };
-        // "d" comes first among the names.
+        // The name "d" gets the first stagger slot.
         assert!(is_due(&look(Some(9 * day), None), DAY, Turn::Standby, "d"));
         assert!(!is_due(&look(Some(9 * day + 1), None), DAY, Turn::Standby, "d"));
         assert!(!is_due(&look(Some(9 * day), None), DAY, Turn::Standby, "a"), "a comes later");
         assert!(!is_due(&look(Some(9 * day - 800_000), None), DAY, Turn::Primary, "d"));
         assert!(is_due(&look(Some(9 * day - 900_000), None), DAY, Turn::Primary, "d"));
-        // Another takes one; a mark of days ago is nobody's.
+        // Another member's recent marker blocks the backup; one that is days old does not.
         assert!(!is_due(&look(None, Some(10 * day - 1)), DAY, Turn::Standby, "d"));
         assert!(is_due(&look(None, Some(8 * day)), DAY, Turn::Standby, "d"));
         assert!(!is_due(&look(None, None), DAY, Turn::Primary, "d"), "standbys come first");

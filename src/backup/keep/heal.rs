@@ -1,4 +1,4 @@
-//! Each site gets what only the other has.
+//! Background task that copies missing objects between repositories.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -14,16 +14,18 @@ use super::{Place, TICK};
 use crate::Error;
 use crate::check::{Retained, validate};
 
-/// How long a new primary waits before it compares sites that it has no doubt about.
+/// Delay before a new primary compares repositories that are not suspected to differ.
 const FIRST: Duration = Duration::from_secs(3600);
-/// How often it does from then on.
+/// Interval between later comparisons.
 const COMPARE: Duration = Duration::from_secs(24 * 3600);
-/// Least time between two comparisons: a site may come and go, and lists cost money in a cloud.
+/// Minimum time between two comparisons: a repository may flap, and cloud stores charge for
+/// listings.
 const APART: Duration = Duration::from_secs(300);
-/// A site that lacks something for longer is told of.
+/// Time for which a repository may lack objects before that is reported.
 const BEHIND: Duration = Duration::from_secs(60);
 
-/// Works beside the log, which does not wait for what a site has missed in hours. Ends when it is dropped.
+/// Synchronizes the repositories in the background, so that WAL archiving does not wait for hours
+/// of missed objects. Dropping it stops the task.
 pub(super) struct Healer {
     place: Place,
     leads: Arc<AtomicBool>,
@@ -40,8 +42,9 @@ impl Healer {
         Self { place, leads, refused, behind_since: None, _task: task }
     }
 
-    /// Every member copies what it knows to be lacking. What others have written, and may have forgotten, the primary
-    /// looks for.
+    /// Sets whether this member is the primary. Every member copies the objects that it knows to be
+    /// missing. The primary also searches for those that other members wrote and may have
+    /// forgotten.
     pub(super) fn leads(&self, leads: bool) {
         self.leads.store(leads, Ordering::Relaxed);
     }
@@ -56,7 +59,7 @@ impl Healer {
         lagging.map(|(name, _)| name).collect()
     }
 
-    /// What is wrong with sites that answer.
+    /// Returns the problems of reachable repositories.
     pub(super) fn problems(&mut self) -> Vec<String> {
         let mut behind = self.place.sites.health();
         behind.retain(|site| site.why.is_none() && site.lacks > 0);

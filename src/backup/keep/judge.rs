@@ -1,4 +1,5 @@
-//! What there is at the sites, and what follows from it for this member.
+//! Surveys the repositories, updates the backup status from the result, and starts base backups and
+//! test restores.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use crate::restore::{Target, choose};
 use crate::trial::Verification;
 use crate::{Error, Sites};
 
-/// A restore that could not be tried is not tried again before that.
+/// Backoff after a test restore that could not run.
 const TRY_AGAIN: Duration = Duration::from_secs(3600);
 
 /// First delay before a failed base backup is retried. It doubles up to the survey interval.
@@ -52,15 +53,15 @@ pub(super) async fn list_records(sites: Sites) -> Result<Vec<String>, Error> {
     Ok(objects.into_iter().flatten().map(|object| object.name).collect())
 }
 
-/// What the sites say.
+/// The state of the repositories at one survey.
 pub(super) struct Survey {
     backups: Backups,
     verification: Verification,
     reach: Option<Reach>,
     key_exported: bool,
-    /// When another member has said that it takes a backup.
+    /// Time of another member's marker for a running base backup.
     taking: Option<WallMillis>,
-    /// The same of a restore that it tries.
+    /// Time of another member's marker for a running test restore.
     trying: Option<WallMillis>,
     records: Option<Vec<String>>,
     /// Whether the newest backup lacks one of the requested tablespaces.
@@ -68,7 +69,7 @@ pub(super) struct Survey {
 }
 
 impl Survey {
-    /// Asks those that are there.
+    /// Surveys the reachable repositories.
     pub(super) async fn of(request: SurveyRequest, place: Place) -> Result<Self, Error> {
         let there = place.available();
         // First, so that a change during the survey is noticed later.
@@ -138,7 +139,7 @@ impl Keeper {
     /// Updates the status from a survey, starts a base backup or test restore if it is this member's turn, and plans the
     /// next survey.
     pub(super) fn judge(&mut self, place: &Place, survey: Result<Survey, Error>, sight: Sight) {
-        // Until something else is known, try again soon.
+        // Without a conclusive result, retry soon.
         let (is_urgent, next) = self.evaluate(place, survey, sight).unwrap_or((true, None));
         self.survey.plan(is_urgent, next.map(with_jitter));
     }
@@ -152,7 +153,7 @@ impl Keeper {
     ) -> Option<(bool, Option<Duration>)> {
         let survey = match survey {
             Ok(survey) => survey,
-            // No reason to hold up the log, which may still get through.
+            // A failed survey must not stop WAL archiving, which may still succeed.
             Err(error) => {
                 self.lasting = vec![error.to_string()];
                 return None;
@@ -168,7 +169,8 @@ impl Keeper {
         self.lasting.extend(self.failed.as_ref().map(|failure| failure.message.clone()));
         self.lasting.extend(backups.newest().and_then(Summary::damage));
         let reach = reach?;
-        // Damage that ends the WAL early, or that a backup cannot do without, calls for a new backup.
+        // Damage that ends the WAL early, or that affects an object a backup needs, calls for a new
+        // backup.
         let usable = self.verification.usable(&backups.readable, &reach);
         let found = choose(&usable, &reach, &Target::Latest).ok().filter(|_| !reach.is_cut);
         let window = found.map(|found| found.window);
@@ -177,7 +179,7 @@ impl Keeper {
         let coverage = &mut self.note.coverage;
         coverage.looked = now();
         coverage.from = window.map(|window| window.times.0);
-        // A primary knows better.
+        // A primary may already know a later time.
         coverage.until = coverage.until.max(window.map(|window| window.times.1));
         if coverage.base != base {
             coverage.base = base;
@@ -198,7 +200,8 @@ impl Keeper {
             self.lasting.extend(verdict.damage.clone());
             self.lasting.extend(self.verification.problems(now()));
         }
-        // A standby's backup can end in WAL that the primary uploads only when it hears of the backup.
+        // A standby's backup can end in WAL that the primary uploads only when it learns of the
+        // backup.
         let awaits_wal = |backup: &Summary| {
             backup.stop > reach.to && due::until(now(), backup.ended) < WAL_ARRIVAL_TIMEOUT
         };
@@ -252,11 +255,12 @@ impl Keeper {
             self.has_new_tablespace = false;
             self.backed_up_tablespaces = self.tablespaces.clone().unwrap_or_default();
         }
-        // Whoever does the work announces its end, unless it crashes.
+        // The member that does the work announces its completion, unless it crashes.
         self.plan.intervals.survey
     }
 
-    /// The same for a test restore that is due at `due`.
+    /// Starts a test restore that is due at `due` if it is this member's turn. Returns the time
+    /// until that could next be the case.
     fn plan_trial(&mut self, place: &Place, due: WallMillis, look: &Look, turn: Turn) -> Duration {
         if self.trial.is_some() {
             return Duration::MAX;

@@ -27,9 +27,10 @@ pub struct Place {
 /// The secrets of the control plane, as one node has them.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secrets {
-    /// The secret of the node's file first, and the one in force last. They differ only during a change.
+    /// The secret from the node's file first, and the one in force last. They differ only during a
+    /// change.
     pub accepted: Vec<String>,
-    /// The one that was in force before.
+    /// The previous secret.
     pub former: Option<String>,
 }
 
@@ -81,14 +82,15 @@ impl Member {
     }
 }
 
-/// Keeps a member's repositories, keys and state file in step with each other and with the node's secrets.
+/// Keeps a member's repositories, keys and state file consistent with each other and with the
+/// node's secrets.
 pub struct RepositoryWatch {
     member: Member,
     place: Place,
     state: Mutex<WatchState>,
 }
 
-/// What opening the repositories may do.
+/// The changes that are allowed while the repositories are opened.
 #[derive(Clone, Copy)]
 enum Purpose {
     /// Use the existing keys.
@@ -106,10 +108,12 @@ struct WatchState {
 }
 
 impl RepositoryWatch {
-    /// Opens the repositories for a member to write to. Creates the first key, and repositories at new locations.
+    /// Opens the repositories for a member to write to. Creates the first key, and repositories at
+    /// new locations.
     ///
     /// # Errors
-    /// They belong to somebody else, are not the known ones, do not answer, or have a key that no secret unwraps.
+    /// They have another owner, are not the known ones, are unreachable, or have a key that no
+    /// secret unwraps.
     pub async fn open(member: &Member, system: &str, sites: &Sites) -> Result<Self, Error> {
         Self::open_for(Purpose::Initialize, member, system, sites).await
     }
@@ -167,7 +171,7 @@ impl RepositoryWatch {
             // The new repository has to get the existing backups.
             sites.doubt();
         }
-        // Whoever opens the repositories starts from what they hold anyway.
+        // A caller that opens the repositories starts from their current content anyway.
         sites.take_replacement();
         let state = WatchState { current: state, saved: None, key_count: keys.count() };
         let place = Place { seal: keys.seal(), sites, keys };
@@ -178,7 +182,6 @@ impl RepositoryWatch {
         Ok(watch)
     }
 
-    /// The open repositories.
     pub fn place(&self) -> &Place {
         &self.place
     }
@@ -270,7 +273,8 @@ impl RepositoryWatch {
         Ok(())
     }
 
-    /// Returns why too few repositories have the new key yet. Each gets it before the next write to it.
+    /// Creates the next key. Returns the failure if too few repositories have it yet. Each gets it
+    /// before the next write to it.
     async fn create_next_key(&self) -> Result<Option<Error>, Error> {
         let Place { sites, keys, .. } = &self.place;
         keys.require_newest()?;
@@ -289,7 +293,8 @@ impl RepositoryWatch {
         Ok(())
     }
 
-    /// A failure is retried at the next check. It must not stop WAL archiving.
+    /// Saves the member state. A failure is retried at the next check; it must not stop WAL
+    /// archiving.
     async fn save(&self) {
         let (identities, keys) = (self.place.sites.identities(), &self.place.keys);
         let current = {
@@ -383,7 +388,7 @@ impl Place {
         Ok(Self { seal: keys.seal(), sites: sites.authenticated(&keys, known), keys })
     }
 
-    /// The same by the sites that are there: see [`Sites::available`].
+    /// Returns a view that skips unreachable repositories: see [`Sites::available`].
     pub(super) fn available(&self) -> Self {
         Self { sites: self.sites.available(), ..self.clone() }
     }
@@ -405,10 +410,10 @@ async fn system_identifier(member: &Member) -> Result<String, Error> {
     Ok(row.text("system").map_err(lost)?.to_owned())
 }
 
-/// The repositories of the cluster that a member's server belongs to.
+/// Opens the repositories of the cluster that a member's server belongs to.
 ///
 /// # Errors
-/// The server does not answer, or the repositories cannot be opened.
+/// The server does not respond, or the repositories cannot be opened.
 pub async fn place(member: &Member, sites: &Sites) -> Result<Place, Error> {
     let system = system_identifier(member).await?;
     if sites.is_read_only() {

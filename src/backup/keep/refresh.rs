@@ -17,7 +17,7 @@ use crate::restore::Target;
 
 /// Longest wait for WAL up to a restore target.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(20);
-/// A request that stays this long has no backup process to take it.
+/// A request that is still pending after this time has no backup process to handle it.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -57,8 +57,8 @@ pub(super) async fn take_request(note: &Path) -> bool {
     }
 }
 
-/// Has an idle primary archive its WAL up to a time or LSN target, and waits briefly for that. The caller finds out whether
-/// the target can be reached.
+/// Asks an idle primary to archive its WAL up to a time or LSN target, and waits briefly for that.
+/// The caller checks whether the target can be reached.
 pub async fn archive_target(note: &Path, place: &Place, target: &Target) {
     let is_pending = async || {
         let reach = async || place.available().reach().await.ok().flatten();

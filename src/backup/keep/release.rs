@@ -73,7 +73,7 @@ mod tests {
 
     use super::*;
 
-    /// Checks in an hour, by the standby's position at each second.
+    /// Counts the checks in one hour, given the standby's LSN at each second.
     async fn checks(own: impl Fn(u64) -> Option<(u32, u64)>, archive_follows: bool) -> usize {
         let mut schedule = ReleaseSchedule::new(Intervals::new(Duration::from_secs(1)), 16 << 20);
         let (mut archived, mut count) = (Some((Timeline(1), Lsn(0))), 0);
@@ -95,7 +95,8 @@ mod tests {
         assert_eq!(checks(|second| Some((1, second << 26)), true).await, 360, "64 MB/s");
         let failover = |second| Some((if second < 100 { 1 } else { 2 }, 0));
         assert_eq!(checks(failover, true).await, 2);
-        // It keeps asking, ever less often, while the archive is stuck or it does not stream.
+        // The checks continue with growing backoff while archiving is stuck or the standby does not
+        // stream.
         for own in [Some((1, 1 << 24)), Some((2, 0)), None] {
             assert!((6..20).contains(&checks(|_| own, false).await), "{own:?}");
         }

@@ -15,10 +15,11 @@ use crate::log::{self, Reach};
 use crate::{Error, retention, trial};
 
 impl Place {
-    /// What can be reached by the newest log; `None` if there is none.
+    /// Returns the newest contiguous WAL range of the newest timeline that has one; `None` if there
+    /// is no WAL.
     ///
     /// # Errors
-    /// Not every site answers.
+    /// A repository does not respond.
     pub async fn reach(&self) -> Result<Option<Reach>, Error> {
         for timeline in log::timelines(&self.sites).await?.into_iter().rev() {
             if let Some(reach) = self.reach_of(timeline).await? {
@@ -28,18 +29,19 @@ impl Place {
         Ok(None)
     }
 
-    /// The same by the log of this timeline.
+    /// Returns the newest contiguous WAL range that leads to this timeline.
     ///
     /// # Errors
-    /// Not every site answers.
+    /// A repository does not respond.
     pub async fn reach_of(&self, timeline: Timeline) -> Result<Option<Reach>, Error> {
         Reach::of(&self.sites, &self.seal, timeline).await
     }
 
-    /// All that can be reached on the way to this timeline or to the newest, also before gaps: the newest first.
+    /// Returns all contiguous WAL ranges that lead to this timeline, or to the newest one,
+    /// including those before gaps. Newest first.
     ///
     /// # Errors
-    /// Not every site answers.
+    /// A repository does not respond.
     pub async fn reaches(&self, timeline: Option<Timeline>) -> Result<Vec<Reach>, Error> {
         let timelines = match timeline {
             Some(timeline) => [timeline].into(),
@@ -54,8 +56,8 @@ impl Place {
         Ok(Vec::new())
     }
 
-    /// Backups that a restore does better without: their last trial has failed, or they are about to be removed. What is
-    /// not known of that is no reason not to restore.
+    /// Returns the backups that a restore should avoid: their last test restore failed, or they are
+    /// about to expire. Errors are ignored, because they must not prevent a restore.
     pub async fn doubted(&self) -> BTreeSet<String> {
         let trials = trial::read(&self.sites, &self.seal).await.unwrap_or_default();
         let marks =

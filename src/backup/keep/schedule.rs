@@ -15,7 +15,7 @@ pub(super) const SURVEY_INTERVAL_MAX: Duration = Duration::from_secs(24 * 3600);
 pub(super) struct SurveySchedule {
     /// Start of the last survey; `None` if one is requested.
     started: Option<Instant>,
-    /// Since when a poller would have to look often, because it could be this member's turn at any moment.
+    /// Since when frequent polling is needed, because it could be this member's turn at any moment.
     urgent_since: Option<Instant>,
     /// The next survey if members announce their changes; `None` to retry soon.
     planned: Option<Instant>,

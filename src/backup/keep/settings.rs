@@ -6,46 +6,43 @@ use std::time::Duration;
 use quorate_postgres::connect::Target;
 use quorate_postgres::os_user::OsUser;
 
-/// One member, and whose it is.
+/// The identity, paths and secrets of the member whose backups are managed.
 #[derive(Debug, Clone)]
 pub struct Member {
-    /// Its name.
     pub name: String,
-    /// The name of its cluster.
     pub cluster: String,
-    /// The name of the control plane.
     pub control_plane: String,
-    /// Its data directory.
+    /// The data directory (PGDATA).
     pub data: PathBuf,
-    /// The user that its server runs as. Files under the data directory are read as this user.
+    /// The user that PostgreSQL runs as. Files under the data directory are read as this user.
     pub user: OsUser,
-    /// Its server.
+    /// Connection settings of the member's server.
     pub server: Target,
     /// The secrets of the control plane, the newest first.
     pub secrets: Vec<String>,
     /// Yields the secrets as they change; `None` if they never do.
     pub secret_source: Option<super::SecretSource>,
-    /// Where its agent reads what is known.
+    /// Path of the status file that the agent reads.
     pub note: PathBuf,
 }
 
-/// When, and how much.
+/// The backup schedule, retention settings and resource limits.
 #[derive(Debug, Clone)]
 pub struct Plan {
     /// How often the repositories are used.
     pub intervals: super::Intervals,
-    /// Time between two base backups; `None` for none but those that somebody orders.
+    /// Interval between base backups; `None` for manual backups only.
     pub every: Option<Duration>,
-    /// How far back every moment can be reached.
+    /// Length of the point-in-time recovery window.
     pub window: Duration,
-    /// Backups that are kept however old they are.
+    /// Numbers of backups that are kept regardless of age.
     pub keep: crate::retention::Counts,
-    /// Time between two restores that are tried; `None` for none but those that somebody orders.
+    /// Interval between test restores; `None` for manual tests only.
     pub verify: Option<Duration>,
-    /// Most of the log that is kept for sites that are away.
+    /// Maximum amount of WAL that is retained for unreachable repositories.
     pub log_bytes_max: Option<u64>,
-    /// Bytes that a base backup reads in a second, at most.
+    /// Maximum read rate of a base backup.
     pub bytes_per_second: Option<u64>,
-    /// Threads of a base backup.
+    /// Number of threads of a base backup.
     pub threads: usize,
 }

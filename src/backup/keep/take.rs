@@ -1,4 +1,5 @@
-//! A base backup of a member now, whoever wants it.
+//! Takes a scheduled or manual base backup, and maintains the work markers that keep members from
+//! duplicating work.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -18,17 +19,16 @@ use crate::{Error, Sites, trial};
 /// Timeout and poll interval of the wait for a new backup's WAL.
 const LOG: Duration = Duration::from_secs(60);
 const LOG_AGAIN: Duration = Duration::from_millis(500);
-/// How often whoever works says so anew.
+/// Interval at which a running job renews its work marker.
 const RENEW: Duration = Duration::from_secs(300);
-/// A mark that is older was left by somebody who was killed. Clocks may be a quarter of an hour apart.
+/// Age at which a work marker is considered left behind by a killed process. It allows for 15
+/// minutes of clock skew.
 const STALE: Duration = Duration::from_secs(25 * 60);
 
-/// What a member does that no other has to do at the same time. It says so at the sites.
+/// A job that only one member needs to run at a time. A marker in the repositories announces it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Work {
-    /// It takes a base backup.
     Backup,
-    /// It tries a restore.
     Trial,
 }
 
@@ -40,10 +40,10 @@ impl Work {
         }
     }
 
-    /// Does it, and says so at the sites for as long as that takes.
+    /// Runs `work`, and keeps a marker in the repositories while it lasts.
     ///
     /// # Errors
-    /// No site hears of it. It is not done then.
+    /// The marker cannot be written. The work is not started then.
     pub async fn does<T>(
         self,
         member: &str,
@@ -75,7 +75,7 @@ impl Work {
         sites.create(&name, bytes::Bytes::from_static(b"\n")).await.map(|()| name)
     }
 
-    /// Removes the marks of this member but one, and those that are nobody's.
+    /// Removes this member's markers except `stays`, and all stale markers.
     async fn unmark(self, member: &str, sites: &Sites, stays: Option<&str>) {
         let sites = sites.available();
         let marks = sites.list(self.folder(), "").await.unwrap_or_default().into_iter();
@@ -89,7 +89,7 @@ impl Work {
         }
     }
 
-    /// When another member has last said that it does it, if one does.
+    /// Returns the time of the newest valid marker of another member.
     pub(super) async fn of_others(
         self,
         member: &str,
@@ -108,7 +108,7 @@ fn is_stale(mark: WallMillis) -> bool {
 /// Takes a base backup of a member now.
 ///
 /// # Errors
-/// There is none then. The next one goes on where this one has ended.
+/// No backup was created. The next attempt resumes where this one stopped.
 pub async fn take(
     member: &Member,
     place: &Place,
@@ -119,7 +119,7 @@ pub async fn take(
     let lost = |error: connect::Error| base::Error::Server(error.to_string());
     // A backup only reads to find what it can reuse, so it need not wait for a repository that is down.
     let place = &place.available();
-    // After a trial restore that has failed nothing is taken from earlier backups.
+    // After a failed test restore, nothing is reused from earlier backups.
     let trials = trial::read(&place.sites, &place.seal).await?;
     let backups = Backups::read(&place.sites, &place.seal).await?;
     let anew = trial::judge(&trials, backups.newest(), None).anew;
@@ -153,11 +153,11 @@ pub async fn take(
     Ok(summary)
 }
 
-/// Waits until a new backup can be restored: the log that it ends with reaches the sites on its own way, a moment
-/// later. `false` where that takes too long.
+/// Waits until a new backup can be restored: the WAL up to its end is archived separately, a moment
+/// later. Returns `false` on timeout.
 ///
 /// # Errors
-/// No site answers.
+/// No repository responds.
 pub async fn log_arrives(place: &Place, backup: &base::Summary) -> Result<bool, Error> {
     let begun = Instant::now();
     loop {
@@ -188,7 +188,7 @@ mod tests {
         assert_eq!(others().await, None);
         let work = async {
             let first = others().await.unwrap();
-            // Marks have the time of the wall, which does not pause.
+            // Markers use the wall clock, which is not paused.
             while now() <= first {}
             sleep(RENEW + RENEW / 2).await;
             assert!(others().await > Some(first) && marks().await.len() == 1);

@@ -1,4 +1,4 @@
-//! What the primary does about old backups.
+//! The primary's background task that applies retention.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -14,12 +14,13 @@ use super::Place;
 use crate::log::now;
 use crate::retention::{self, Rules};
 
-/// Whoever has just taken over has better things to do.
+/// Delay before the first expiry: a newly promoted primary has more urgent work.
 const FIRST: Duration = Duration::from_secs(3600);
-/// How often it removes what is needed no more. Each time it reads the lists of all backups.
+/// Interval between expiry runs. Each run reads the manifests of all backups.
 const TIDY: Duration = Duration::from_secs(6 * 3600);
 
-/// Ends with the leadership.
+/// Expires old backups periodically. Dropping it, when the member stops being the primary, aborts
+/// the task.
 pub(super) struct Tidier {
     task: JoinHandle<Infallible>,
     problem: watch::Receiver<Option<String>>,
@@ -27,7 +28,7 @@ pub(super) struct Tidier {
 }
 
 impl Tidier {
-    /// Keeps what these rules ask for, and the backup that was verified last.
+    /// Starts the task. It keeps what `rules` require, and the last verified backup.
     pub(super) fn begin(place: Place, rules: Rules) -> Self {
         let (report, problem) = watch::channel(None);
         let has_removed = Arc::<AtomicBool>::default();
@@ -40,7 +41,7 @@ impl Tidier {
         self.has_removed.swap(false, Ordering::Relaxed)
     }
 
-    /// Why the last expiry failed.
+    /// The error of the last expiry, if it failed.
     pub(super) fn problem(&self) -> Option<String> {
         self.problem.borrow().clone()
     }

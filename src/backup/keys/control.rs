@@ -40,8 +40,9 @@ impl Keys {
         })
     }
 
-    /// Whether a control object counts without a signature: there are only format 1 keys, so versions that do not sign may
-    /// be writing, or it had this content when the first format 2 key was created.
+    /// Checks whether a control object is valid without a signature: there are only format 1 keys,
+    /// so versions that do not sign may be writing, or it had this content when the first format 2
+    /// key was created.
     pub(crate) fn allows_unsigned(&self, name: &str, content: &[u8]) -> bool {
         self.generation() == 0 || self.state().unsigned.contains(&unsigned_digest(name, content))
     }

@@ -83,9 +83,9 @@ pub(super) fn first_key(prefix: &str) -> Result<Key, Error> {
     Ok(format_2(key, prefix, 1))
 }
 
-/// The successor of a key. It takes both that key and the secret, so neither a printed key nor a retired secret yields it.
-/// Members that rotate at the same time, or again after a crash, arrive at the same one. `None` after the last
-/// generation.
+/// Derives the successor of a key. That requires both the key and the secret, so neither a printed
+/// key nor a retired secret yields it. Members that rotate at the same time, or again after a
+/// crash, derive the same key. `None` after the last generation.
 pub(crate) fn next_key(newest: &Key, secret: &[u8], prefix: &str) -> Option<Key> {
     let key = derived(secret, [b"quorate backup next key\0", &newest[..]].concat());
     Some(format_2(key, prefix, u16::try_from(generation(newest) + 1).ok()?))

@@ -2,13 +2,14 @@
 
 use ring::digest;
 
-/// The signs of a key on paper: no I, L, O or U, which are read as others.
+/// The alphabet of a printed key. It omits I, L, O and U, which are easily misread.
 const SIGNS: &[u8; 32] = b"0123456789ABCDEFGHJKMNPQRSTVWXYZ";
-/// A key on paper has four rows of four groups of four signs: eight bytes a row, and two that check them.
+/// A printed key has four rows of four groups of four symbols. Each row holds eight key bytes and a
+/// two-byte checksum.
 const ROWS: usize = 4;
 const ROW_SIGNS: usize = 16;
 
-/// The two bytes that check a row on paper. Those of the last one check the whole key.
+/// The checksum of a row. That of the last row covers the whole key.
 fn check(row: usize, key: &[u8]) -> [u8; 2] {
     let checked = if row == ROWS - 1 { key } else { &key[row * 8..row * 8 + 8] };
     let text = [b"quorate backup key", &[row as u8][..], checked].concat();
@@ -16,7 +17,7 @@ fn check(row: usize, key: &[u8]) -> [u8; 2] {
     hash.as_ref().first_chunk().copied().expect("SHA-256 has 32 bytes")
 }
 
-/// A key as people print and type it.
+/// Formats a key for printing.
 pub(super) fn written(key: &[u8; 32]) -> String {
     let mut rows = Vec::new();
     for row in 0..ROWS {
@@ -29,7 +30,7 @@ pub(super) fn written(key: &[u8; 32]) -> String {
     rows.join("\n")
 }
 
-/// The key that somebody has typed, with any blanks, dashes and case.
+/// Parses a printed key, ignoring whitespace, dashes and case.
 fn typed(text: &str) -> Result<[u8; 32], String> {
     let mut signs = Vec::new();
     for sign in text.chars().filter(|c| !c.is_whitespace() && *c != '-') {
@@ -57,7 +58,7 @@ fn typed(text: &str) -> Result<[u8; 32], String> {
     }
 }
 
-/// All keys of a text, as [`super::Keys::export`] gives them.
+/// Parses all keys in the output of [`super::Keys::export`].
 pub(super) fn all_typed(text: &str) -> Result<Vec<[u8; 32]>, String> {
     let signs: Vec<char> = text.chars().filter(|c| !c.is_whitespace() && *c != '-').collect();
     if signs.is_empty() || !signs.len().is_multiple_of(ROWS * ROW_SIGNS) {

@@ -13,7 +13,7 @@ const WRAPPING_PREFIX: &str = "secret-";
 /// An object under `key/NUMBER/`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum KeyObject<'a> {
-    /// The key, wrapped for the secret with this mark.
+    /// The key, wrapped for the secret with this fingerprint.
     Wrapping(&'a str),
     /// The record of a format 2 key, with its generation.
     Record(u32),
@@ -37,7 +37,7 @@ pub(super) fn wrapping_name(key: &Key, mark: &str) -> String {
     format!("key/{}/{prefix}{mark}", number(key))
 }
 
-/// `None` for a format 1 key, which has no record.
+/// The name of a key's record; `None` for a format 1 key, which has none.
 pub(crate) fn record_name(key: &Key) -> Option<String> {
     let generation = generation(key);
     (generation > 0).then(|| format!("key/{}/{RECORD_PREFIX}{generation:08}", number(key)))
@@ -59,7 +59,8 @@ fn wrapper(secret: &[u8]) -> ([u8; 32], LessSafeKey) {
     (key, LessSafeKey::new(cipher))
 }
 
-/// The nonce is derived from both keys, so that every member writes the same bytes.
+/// Encrypts a key for a secret. The nonce is derived from both keys, so that every member writes
+/// the same bytes.
 pub(super) fn wrap(secret: &[u8], name: &str, key: &[u8; 32]) -> Vec<u8> {
     let (outer, cipher) = wrapper(secret);
     let nonce: [u8; NONCE_LEN] = {

@@ -1,7 +1,9 @@
-//! A member gives up its log only once it has seen it at the sites.
+//! Backfills gaps in the WAL archive. A member releases its WAL only after it has seen it in the
+//! repositories.
 //!
-//! A primary that was copied or rewound while the sites were away lacks what they lack, and goes on behind a hole. The
-//! other members have kept that log, and fill it in.
+//! A primary that was re-cloned or rewound while the repositories were unreachable lacks the same
+//! WAL as they do, and continues archiving after a gap. The other members have retained that WAL
+//! and upload it.
 
 use std::ops::Range;
 
@@ -14,14 +16,15 @@ use super::{Shipper, Source};
 use crate::mutant::{Mutant, without};
 use crate::{Error, Seal, Sites};
 
-/// A position in the log that leads to a timeline.
+/// An LSN in the WAL that leads to a timeline.
 pub type Mark = (Timeline, Lsn);
 
-/// Sends what the sites lack between what was `seen` there and what they have `reached`. The log in `source` is final up
-/// to `own`. Returns whether all before `reached` may go here: not while the member is still to get what they lack.
+/// Uploads the WAL that the repositories lack between `seen`, their end at the last check, and
+/// `reached`, their end now. The WAL in `source` is final up to `own`. Returns whether the member
+/// may release all WAL before `reached`: not while it has yet to receive what they lack.
 ///
 /// # Errors
-/// A site does not do what it has to, or the directory cannot be read.
+/// A repository fails, or the directory cannot be read.
 pub async fn fill(
     (sites, seal): (&Sites, &Seal),
     source: &Source,
@@ -56,7 +59,7 @@ pub async fn fill(
             while at < hole.end {
                 let to = above(at, bytes.min(SLICE_BYTES)).min(hole.end);
                 match shipper.send(at, to).await {
-                    // An old file that cannot be read must not hold up the rest, and may be readable later.
+                    // An unreadable old file must not block the rest, and may be readable later.
                     Err(Error::Refused(why)) => {
                         warn!(%timeline, %at, why, "a hole at the sites stays");
                         is_whole = false;
@@ -71,7 +74,7 @@ pub async fn fill(
     Ok(is_whole)
 }
 
-/// What the sites lack of this log.
+/// Finds the parts of a WAL range that the repositories lack.
 async fn holes(
     sites: &Sites,
     timeline: Timeline,

@@ -1,4 +1,4 @@
-//! The log, back into segments: as a recovery asks for them, and the next ones before it does.
+//! Downloads archived WAL and reassembles it into segment files for recovery, with prefetching.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -19,18 +19,19 @@ use super::ship::TIME_BYTES;
 use crate::mutant::{Mutant, without};
 use crate::{Error, Seal, Sites};
 
-/// So many segments are fetched before they are asked for.
+/// Number of segments that are fetched concurrently, including the requested one.
 const AHEAD: u64 = 4;
-/// How often pieces are looked for anew: one that was replaced by a larger one after the list was made is gone.
+/// Maximum number of repeated listings: a listed chunk may have been replaced by a larger one
+/// since.
 const LOOKS: usize = 3;
 /// Limit for the decompressed WAL that is in memory while segments are prefetched.
 const MEMORY_MB: u64 = 32;
 
-/// Gives a recovery the log of one lineage, and no other.
+/// Supplies a recovery with the WAL of one lineage only.
 #[derive(Debug)]
 pub struct Gatherer {
     way: Way,
-    /// A directory of its own, for files that were not asked for yet.
+    /// A private directory for prefetched files.
     spool: PathBuf,
     ahead: BTreeMap<String, JoinHandle<Result<Fetched, Error>>>,
     open: Option<Open>,
@@ -38,16 +39,15 @@ pub struct Gatherer {
     delivered: Option<WallMillis>,
 }
 
-/// The place at which damage has ended the WAL of a recovery.
+/// The point at which damage has ended the WAL of a recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WalDamage {
-    /// The first position that the recovery did not receive.
+    /// The first LSN that the recovery did not receive.
     pub at: Lsn,
     /// The upload time of the last object before it.
     pub until: Option<WallMillis>,
     /// The damaged objects; empty for a gap.
     pub objects: Vec<Piece>,
-    /// What is wrong.
     pub why: String,
 }
 
@@ -88,7 +88,7 @@ struct Fetched {
     damage: Option<WalDamage>,
 }
 
-/// The segment that is still being written, as far as it was given to a standby.
+/// The segment that is still being written, up to the LSN that a standby has received.
 #[derive(Debug)]
 struct Open {
     segment: Segment,
@@ -102,7 +102,7 @@ struct Way {
     seal: Seal,
     history: History,
     segment_bytes: u64,
-    /// Nothing behind it is read.
+    /// No WAL after this LSN is read.
     cut: Lsn,
     /// Set if damage ends the WAL instead of failing the recovery.
     stop: Option<DamageStop>,
@@ -111,10 +111,10 @@ struct Way {
 }
 
 impl Gatherer {
-    /// For the log that leads to `timeline`. `spool` is a directory of its own.
+    /// Creates a fetcher for the WAL that leads to `timeline`. `spool` is a private directory.
     ///
     /// # Errors
-    /// It is not known what the history of the timeline is.
+    /// The history of the timeline cannot be determined.
     pub async fn new(
         sites: Sites,
         seal: Seal,
@@ -129,38 +129,39 @@ impl Gatherer {
         Ok(Self { way, spool, ahead: BTreeMap::new(), open: None, delivered: None })
     }
 
-    /// Ends the WAL before an object that is damaged or missing in all repositories, so that a target
-    /// before it is still reached. PostgreSQL cannot tell that from the real end: the caller has to
-    /// look at `stop` afterwards, and warn or refuse.
+    /// Ends the WAL before an object that is damaged or missing in all repositories, so that a
+    /// target before it is still reached. PostgreSQL cannot tell that from the real end: the caller
+    /// must check `stop` afterwards, and warn or fail.
     #[must_use]
     pub fn stop_at_damage(mut self, stop: &DamageStop) -> Self {
         self.way.stop = Some(stop.clone());
         self
     }
 
-    /// The same for a log that is taken to end at a gap: see [`super::Reach::cut`].
+    /// Ends the WAL at a known gap: see [`super::Reach::cut`].
     #[must_use]
     pub fn cut_at(mut self, cut: Option<Lsn>) -> Self {
         self.way.cut = cut.unwrap_or(Lsn(u64::MAX));
         self
     }
 
-    /// The timeline by which a recovery asks for the segment of this number first.
+    /// The timeline under which a recovery first requests the segment with this number.
     pub fn timeline_of(&self, number: u64) -> Timeline {
         self.way.asked_for(number)
     }
 
-    /// The file of this name as `restore_command` asks for it; `None` if every site says that there is none, or if it
-    /// is of another lineage. It is the caller's then.
+    /// Fetches a file that `restore_command` requests. The caller owns the returned file. `None` if
+    /// every repository reports it as missing, or if it belongs to another lineage.
     ///
     /// # Errors
-    /// It is not known whether it is there, or the log has a hole there: a recovery must not end for that.
+    /// It is unknown whether the file exists, or the WAL has a gap there. A recovery must not treat
+    /// that as the end of the WAL.
     pub async fn get(&mut self, name: &str) -> Result<Option<PathBuf>, Error> {
         Ok(self.take(name).await?.map(|(path, _)| path))
     }
 
-    /// The same for a standby, which asks for the segment that is still being written again and again: it is given only
-    /// if there is more than the last time, and only that is read.
+    /// Like `get`, for a standby that repeatedly requests the segment that is still being written.
+    /// The segment is returned only if it has grown, and only the new part is downloaded.
     ///
     /// # Errors
     /// As with [`Gatherer::get`].
@@ -190,7 +191,7 @@ impl Gatherer {
         Ok(Some(path))
     }
 
-    /// Waits until nothing is being fetched ahead.
+    /// Waits until no prefetch is running.
     #[cfg(test)]
     pub(super) async fn rests(&self) {
         while self.ahead.values().any(|task| !task.is_finished()) {
@@ -198,7 +199,7 @@ impl Gatherer {
         }
     }
 
-    /// The file, and up to where it has the log.
+    /// Fetches a file, and returns its path and the end of the WAL in it.
     async fn take(&mut self, name: &str) -> Result<Option<(PathBuf, Lsn)>, Error> {
         let path = self.spool.join(name);
         if let Some(timeline) = history::parse_file_name(name) {
@@ -222,7 +223,7 @@ impl Gatherer {
         let Some(fetched) = self.ahead.remove(name) else { return Ok(None) };
         let mut fetched =
             fetched.await.map_err(|error| Error::Refused(format!("a task failed: {error}")))?;
-        // By now there may be more of it than when it was fetched ahead.
+        // More of the segment may have been archived since it was prefetched.
         let whole = segment.start(self.way.segment_bytes).0 + self.way.segment_bytes;
         if was_ahead
             && !matches!(fetched, Ok(Fetched { until: Some(until), .. }) if until.0 >= whole)
@@ -230,7 +231,7 @@ impl Gatherer {
             fetched = self.way.fetch(segment, &path).await;
         }
         if !matches!(fetched, Ok(Fetched { until: Some(_), damage: None, .. })) {
-            // What comes behind it may be there by the time that it is asked for.
+            // Later segments may be archived by the time they are requested.
             self.ahead.retain(|_, task| {
                 task.abort();
                 false
@@ -267,19 +268,21 @@ impl Way {
         }
     }
 
-    /// The timeline by which PostgreSQL asks for a segment first: the newest that had begun there.
+    /// The timeline under which PostgreSQL first requests a segment: the newest that had begun
+    /// there.
     fn asked_for(&self, number: u64) -> Timeline {
         self.history.timeline_of_segment(number, self.segment_bytes)
     }
 
-    /// Where the lineage leaves a timeline; `None` if it is not of it.
+    /// The LSN at which the lineage leaves a timeline; `None` if the timeline is not part of it.
     fn end(&self, timeline: Timeline) -> Option<Lsn> {
         let entry = self.history.entries.iter().find(|entry| entry.timeline == timeline);
         let own = (timeline == self.history.timeline).then_some(Lsn(u64::MAX));
         entry.map(|entry| if without(Mutant::NoCut) { Lsn(u64::MAX) } else { entry.end }).or(own)
     }
 
-    /// Where the log of a timeline goes on behind `reached`, which is no end then.
+    /// Returns the LSN at which a timeline's WAL resumes after `reached`. If there is one,
+    /// `reached` is a gap and not the end.
     async fn behind(
         &self,
         timeline: Timeline,
@@ -299,7 +302,7 @@ impl Way {
                 folders.iter().filter_map(begin).find(|begin| *begin > reached)
             }
         };
-        // An ancestor goes on with the first segment of its successor.
+        // An ancestor continues in the first segment of its successor.
         let left = self.history.common(timeline, Lsn(0));
         let successor = below(left, self.segment_bytes);
         let successor =
@@ -307,14 +310,14 @@ impl Way {
         Ok(next.filter(|next| *next < cut).or(successor))
     }
 
-    /// Writes a segment to a file, and zeros where its log ends. Up to where there is any of it.
+    /// Writes a segment to a file, padded with zeros after the end of its WAL.
     async fn fetch(&self, segment: Segment, path: &Path) -> Result<Fetched, Error> {
         let start = segment.start(self.segment_bytes);
         self.extend(segment, path, start, true).await
     }
 
-    /// Writes what there is of a segment behind `from`. Up to where, if there is anything. Only where it is `looked` for is
-    /// a gap told from the end.
+    /// Writes the archived part of a segment after `from`. A gap is distinguished from the end of
+    /// the WAL only if `looked` is set.
     async fn extend(
         &self,
         segment: Segment,

@@ -14,7 +14,7 @@ use super::record::{RM_XLOG, Record, RecordReader, field};
 /// An idle primary uploads its WAL this often, so the newest WAL in a repository can be this old with nothing missing.
 pub const IDLE_UPLOAD_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Most WAL that is held back. Probes write about 30 kB in ten minutes.
+/// Maximum amount of idle WAL whose upload is deferred. Probes write about 30 kB in ten minutes.
 const IDLE_BYTES_MAX: u64 = 1 << 20;
 
 const RM_XACT: u8 = 1;

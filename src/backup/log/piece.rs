@@ -1,52 +1,53 @@
-//! Names of pieces, and which of them have the log from one position to another. Pure.
+//! Names of WAL chunks, and selection of the chunks that cover an LSN range. Performs no I/O.
 
 use std::ops::Range;
 
 use quorate_types::{Lsn, Timeline};
 
-/// Where pieces are.
+/// The folder of all WAL chunks.
 pub(super) const LOG: &str = "wal";
-/// So much of the log has a folder of its own: lists stay short however long a timeline is. No segment is larger.
+/// Amount of WAL per folder, which keeps listings short however long a timeline is. No segment is
+/// larger.
 pub const FOLDER_BYTES: u64 = 1 << 30;
-/// The log is cut at every multiple of this: no piece has more, and one that has all of a slice replaces the others.
+/// The WAL is cut at every multiple of this size. No chunk is larger, and one that holds a whole
+/// slice replaces the smaller ones.
 pub const SLICE_BYTES: u64 = 16 << 20;
 
-/// Some of the log of a timeline.
+/// An archived range of the WAL of one timeline.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Piece {
-    /// The timeline.
     pub timeline: Timeline,
-    /// Its first byte.
+    /// Start LSN, inclusive.
     pub from: Lsn,
-    /// The first byte behind it.
+    /// End LSN, exclusive.
     pub to: Lsn,
-    /// Random for each run of a process: nobody uses the name of another.
+    /// Random for each run of a process, so that two writers never use the same name.
     pub writer: String,
 }
 
-/// The folder of a position.
+/// The folder that holds an LSN.
 pub(super) fn folder(timeline: Timeline, lsn: Lsn) -> String {
     format!("{LOG}/{:08X}/{:09X}", timeline.0, lsn.0 / FOLDER_BYTES)
 }
 
-/// Where the segment, slice or folder of so many `bytes` begins that has this position.
+/// Rounds an LSN down to the start of its segment, slice or folder of size `bytes`.
 pub(super) fn below(lsn: Lsn, bytes: u64) -> Lsn {
     Lsn(lsn.0 - lsn.0 % bytes)
 }
 
-/// Where the next one begins.
+/// The start of the segment, slice or folder after the one that holds this LSN.
 pub(super) fn above(lsn: Lsn, bytes: u64) -> Lsn {
     Lsn(below(lsn, bytes).0.saturating_add(bytes))
 }
 
 impl Piece {
-    /// Its name at the sites.
+    /// The chunk's object name.
     pub fn name(&self) -> String {
         let Self { timeline, from, to, writer } = self;
         format!("{}/{:016X}-{:016X}-{writer}", folder(*timeline, *from), from.0, to.0)
     }
 
-    /// The piece of this name; `None` for what is none.
+    /// Parses an object name; `None` if it is not that of a chunk.
     pub fn parse(name: &str) -> Option<Self> {
         let mut parts = name.rsplit('/');
         let (last, _, timeline) = (parts.next()?, parts.next()?, parts.next()?);
@@ -58,25 +59,25 @@ impl Piece {
         (piece.name().ends_with(name) && from < to).then_some(piece)
     }
 
-    /// Its bytes.
+    /// The amount of WAL in the chunk.
     pub fn bytes(&self) -> u64 {
         self.to.0.saturating_sub(self.from.0)
     }
 
-    /// Whether everything of `other` is in it as well.
+    /// Checks whether this chunk contains all WAL of `other`.
     pub(super) fn holds(&self, other: &Self) -> bool {
         self.timeline == other.timeline && self.from <= other.from && other.to <= self.to
     }
 }
 
-/// The pieces that have the log from `from` on without a gap, up to `to` at most, and the part of each that counts.
-/// Every piece is of the same timeline.
+/// Selects the chunks that cover the WAL from `from` without a gap, up to `to` at most, each with
+/// the range to use. All chunks must be of the same timeline.
 pub(super) fn chain(pieces: &[Piece], from: Lsn, to: Lsn) -> Vec<(&Piece, Range<Lsn>)> {
     let mut sorted: Vec<_> = pieces.iter().collect();
     sorted.sort_by_key(|piece| piece.from);
     let (mut sorted, mut chain, mut at) = (sorted.into_iter().peekable(), Vec::new(), from);
     while at < to {
-        // Those that began before the last link end before its end.
+        // Chunks that start before the previous link cannot extend past its end.
         let begun = std::iter::from_fn(|| sorted.next_if(|piece| piece.from <= at));
         let next = begun.max_by_key(|piece| piece.to).filter(|piece| at < piece.to);
         let Some(next) = next else { break };
@@ -87,7 +88,7 @@ pub(super) fn chain(pieces: &[Piece], from: Lsn, to: Lsn) -> Vec<(&Piece, Range<
     chain
 }
 
-/// How far the log goes from `from` on without a gap.
+/// The end of the contiguous WAL that starts at `from`.
 pub(super) fn reaches(pieces: &[Piece], from: Lsn) -> Lsn {
     chain(pieces, from, Lsn(u64::MAX)).last().map_or(from, |(_, range)| range.end)
 }

@@ -1,4 +1,4 @@
-//! How far the sites have the log that leads to a timeline, and where it has gaps.
+//! WAL coverage: the contiguous archived ranges that lead to a timeline, and the gaps between them.
 
 mod fork;
 mod record;
@@ -23,31 +23,31 @@ pub(crate) const WAL_FOLDER: &str = LOG;
 /// would have all WAL downloaded.
 const UNREADABLE_MAX: usize = 256;
 
-/// Some of the log of a timeline and its ancestors, without a gap.
+/// A contiguous range of archived WAL along a timeline and its ancestors.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reach {
-    /// The epochs, up to the one in which it ends.
+    /// The epochs, up to the one in which the range ends.
     pub lineage: Lineage,
-    /// Its first position.
+    /// Start LSN, inclusive.
     pub from: Lsn,
-    /// The first position behind it.
+    /// End LSN, exclusive.
     pub to: Lsn,
-    /// When the last of it was written, at the latest.
+    /// Upper bound of the time at which the last of this WAL was written.
     pub until: WallMillis,
     /// Whether it ends at a gap: the cluster has written more, but the next object is missing or damaged.
     pub is_cut: bool,
 }
 
-/// Log without a gap.
+/// A contiguous run of WAL chunks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Run {
     to: Lsn,
-    /// The piece that it ends in.
+    /// The chunk in which the run ends.
     last: Piece,
 }
 
-/// What pieces have, in whatever order they come, by where each run begins. It has an entry for each gap, and none for
-/// each piece: there may be a million.
+/// The contiguous runs of a set of chunks, by start LSN. Chunks can be added in any order. There is
+/// one entry per gap and not per chunk, since there may be a million chunks.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Runs(BTreeMap<Lsn, Run>);
 
@@ -79,17 +79,18 @@ impl Runs {
 }
 
 impl Reach {
-    /// The timeline on which it ends.
+    /// The timeline on which the range ends.
     pub fn timeline(&self) -> Timeline {
         self.lineage.last().map_or(Timeline(1), |last| last.epoch.timeline())
     }
 
-    /// Where a recovery has to take the log to end, if not where it does.
+    /// The LSN at which a recovery must stop, if the range ends at a gap.
     pub fn cut(&self) -> Option<Lsn> {
         self.is_cut.then_some(self.to)
     }
 
-    /// The log that leads to the end of a timeline: as much of it as has no gap before that. `None` if there is none.
+    /// Returns the newest contiguous range that leads to the end of a timeline; `None` if there is
+    /// no WAL.
     ///
     /// # Errors
     /// Not every repository responds, or very many objects at the end are unreadable.
@@ -97,7 +98,7 @@ impl Reach {
         Ok(Self::newest(sites, seal, timeline, 1).await?.pop())
     }
 
-    /// The same, and after it what lies before each gap: the newest first.
+    /// Returns all contiguous ranges that lead to a timeline, newest first.
     ///
     /// # Errors
     /// As with [`Reach::of`].
@@ -116,7 +117,7 @@ impl Reach {
     }
 }
 
-/// The WAL of one timeline before some position, according to the listing.
+/// The WAL of one timeline before some LSN, according to the listing.
 #[derive(Debug, Clone, Default)]
 struct Listed {
     /// The ranges without the objects known to be unreadable.
@@ -201,7 +202,8 @@ impl<'a> WalIndex<'a> {
             let listed = self.list(entry.epoch.timeline(), end, begin).await?;
             all.end = all.end.max(listed.end);
             listed.runs.0.into_iter().for_each(|(from, run)| all.runs.add(from, run));
-            // Ancestors end where it begins: they add nothing to what lies behind a gap after that.
+            // Ancestors end where this timeline begins, so they add nothing to ranges after a later
+            // gap.
             let later = all.runs.0.keys().filter(|from| **from > entry.start).count();
             if all.end == Lsn(0) || later >= most {
                 break;

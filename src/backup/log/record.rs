@@ -23,7 +23,7 @@ const CRC_OFFSET: usize = 20;
 const ALIGNMENT: u64 = 8;
 /// Bytes of a record's body that are kept: enough to recognize a probe.
 const BODY_PREFIX_BYTES: usize = 64;
-/// Most WAL that [`durable_end`] reads in one call.
+/// Maximum amount of WAL that [`durable_end`] reads in one call.
 const TAIL_BYTES_MAX: u64 = 256 << 20;
 
 pub(super) const RM_XLOG: u8 = 0;

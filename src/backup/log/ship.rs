@@ -1,7 +1,7 @@
-//! From the primary's pg_wal to the sites.
+//! Uploads WAL from the primary's `pg_wal` to the repositories.
 //!
-//! The bytes below the flushed position are final, so they are read from the files while PostgreSQL goes on writing
-//! behind them. What a primary that was lost had not sent yet, its successor has, and sends first.
+//! The bytes below the flush LSN are final, so they are read from the files while PostgreSQL keeps
+//! writing after them. A new primary first uploads the WAL that its failed predecessor had not.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fs::File;
@@ -23,24 +23,25 @@ use super::piece::{LOG, Piece, SLICE_BYTES, above, below, reaches};
 use crate::mutant::{Mutant, without};
 use crate::{Error, Seal, Sites};
 
-/// Bytes of a page of the log. It is a compile-time option of PostgreSQL that no package changes.
+/// WAL page size. It is a compile-time option of PostgreSQL that no package changes.
 const PAGE_BYTES: usize = 8192;
-/// From so many pieces of a slice on the small ones are made one. A quiet cluster sends one a second, for days.
+/// Number of chunks in a slice at which the small ones are merged. A quiet cluster uploads one per
+/// second, for days.
 const PARTS_MAX: usize = if cfg!(test) { 4 } else { 64 };
-/// So long pieces stay after another has taken their place. A list is not made in one moment: one that saw neither would
-/// show a gap.
+/// Time for which replaced chunks are kept. A listing is not atomic: one that saw neither them nor
+/// their replacement would show a gap.
 pub(super) const REPLACED: Duration = Duration::from_secs(60);
-/// Before the log itself a piece has the time at which it was read.
+/// Size of a chunk's header, which holds the time at which its WAL was read.
 pub(super) const TIME_BYTES: usize = 8;
 
-/// Where the log is on this machine.
+/// The local WAL directory.
 #[derive(Debug, Clone)]
 pub struct Source {
-    /// `pg_wal`.
+    /// Path of `pg_wal`.
     pub wal: PathBuf,
     /// The user that PostgreSQL runs as, with whose permissions the WAL is read.
     pub user: OsUser,
-    /// Bytes of a segment.
+    /// WAL segment size.
     pub segment_bytes: u64,
 }
 
@@ -71,19 +72,18 @@ impl Source {
     }
 }
 
-/// Some of the log that neither the sites nor this primary have. Unless another member fills it in, a restore to a time in
-/// it is not possible, nor from a backup before it to one behind it.
+/// A range of WAL that neither the repositories nor this primary have. Unless another member
+/// backfills it, a restore can neither stop in it nor replay across it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Gap {
-    /// The timeline.
     pub timeline: Timeline,
-    /// Its first byte.
+    /// Start LSN, inclusive.
     pub from: Lsn,
-    /// The first byte behind it.
+    /// End LSN, exclusive.
     pub to: Lsn,
 }
 
-/// Sends the log of one timeline, as its primary.
+/// Uploads the WAL of one timeline from its primary.
 #[derive(Debug)]
 pub struct Shipper {
     sites: Sites,
@@ -91,15 +91,15 @@ pub struct Shipper {
     source: Source,
     timeline: Timeline,
     writer: String,
-    /// All before it is at the sites.
+    /// All WAL before this LSN is archived.
     until: Lsn,
-    /// The pieces of the slice that is not whole yet.
+    /// The chunks of the incomplete slice.
     parts: Vec<Piece>,
     replaced: VecDeque<Replaced>,
     gaps: Vec<Gap>,
 }
 
-/// Pieces that are needed no more.
+/// Chunks that a larger one has replaced and that await deletion.
 #[derive(Debug)]
 struct Replaced {
     names: Vec<String>,
@@ -126,14 +126,14 @@ impl Shipper {
         }
     }
 
-    /// Finds out what the sites have, and sends what they lack of the timelines before, and the history. `timeline` is
-    /// that of the running primary, `flushed` how far it has got.
+    /// Finds the end of the archive, and uploads the missing WAL of earlier timelines and the
+    /// timeline history. `timeline` and `flushed` are the running primary's timeline and flush LSN.
     ///
     /// # Errors
-    /// A site or a file does not do what it has to. Then nothing is lost: begin again.
+    /// A repository or a file operation fails. Nothing is lost: retry.
     ///
     /// # Panics
-    /// The system has no random numbers.
+    /// The system's random number generator fails.
     pub async fn begin(
         sites: Sites,
         seal: Seal,
@@ -141,7 +141,7 @@ impl Shipper {
         timeline: Timeline,
         flushed: Lsn,
     ) -> Result<Self, Error> {
-        // What only a site has that is away is sent once more.
+        // WAL that only an unreachable repository has is uploaded again.
         let sites = if without(Mutant::EverySiteNeeded) { sites } else { sites.available() };
         let mut shipper = Self::new(sites, seal, source, timeline);
         let history =
@@ -155,7 +155,8 @@ impl Shipper {
             }
             start = history.start();
         }
-        // The first segment of a timeline begins as a copy of its parent's. A recovery asks for that alone.
+        // The first segment of a timeline begins as a copy of its parent's. A recovery requests
+        // only that copy.
         let first =
             if without(Mutant::FirstSegmentCut) { start } else { shipper.segment_of(start) };
         let sent = end_of(&shipper.sites, timeline, first).await?;
@@ -163,12 +164,13 @@ impl Shipper {
         Ok(shipper)
     }
 
-    /// Where the segment of a position begins.
+    /// The start of the segment that holds an LSN.
     fn segment_of(&self, lsn: Lsn) -> Lsn {
         below(lsn, self.source.segment_bytes)
     }
 
-    /// Goes on with the `log` of a timeline, behind what was `sent` of it. `known` where the sites have something before it.
+    /// Switches to the range `log` of a timeline, and resumes after `sent`. `known` is set if the
+    /// repositories have earlier WAL.
     async fn turn_to(
         &mut self,
         timeline: Timeline,
@@ -180,38 +182,41 @@ impl Shipper {
         (self.until, self.parts) = match sent {
             Some(sent) => sent,
             None if known => (log.start, Vec::new()),
-            // Nothing of this cluster is there yet. A backup from a standby may begin a while before now.
+            // Nothing of this cluster is archived yet. A backup from a standby may start a while
+            // before the current LSN.
             None => (self.oldest(log.start, log.end).await?, Vec::new()),
         };
         Ok(())
     }
 
-    /// All before it is at the sites, on the timeline of this primary.
+    /// The LSN before which all WAL of this primary's timeline is archived.
     pub fn until(&self) -> Lsn {
         self.until
     }
 
-    /// What the sites lack, and this primary could not send.
+    /// The WAL that the repositories lack and this primary could not upload.
     pub fn gaps(&self) -> &[Gap] {
         &self.gaps
     }
 
-    /// Sends some of the log before `flushed`: a slice at most. Call it again while [`Shipper::until`] is behind.
+    /// Uploads at most one slice of the WAL before `flushed`. Call it again while
+    /// [`Shipper::until`] is behind.
     ///
     /// # Errors
-    /// A site or a file does not do what it has to. Nothing is lost: call it again.
+    /// A repository or a file operation fails. Nothing is lost: retry.
     pub async fn ship(&mut self, flushed: Lsn) -> Result<(), Error> {
         let from = self.until;
         if flushed <= from {
             return Ok(());
         }
         let end = above(from, SLICE_BYTES);
-        // Once the slice is whole one piece takes the place of all, where its beginning is there as well.
+        // Once the slice is complete, one chunk replaces all its parts, provided that their WAL is
+        // still in `pg_wal`.
         let first = if flushed >= end { self.parts.first() } else { self.first_small(flushed) };
         let begin = first.map_or(from, |piece| piece.from);
         let Some(piece) = self.send(begin, end.min(flushed)).await? else {
             self.parts.clear();
-            // Segments may be smaller than a slice, and those that were sent are not kept.
+            // Segments may be smaller than a slice, and uploaded ones are not retained.
             if begin == from || without(Mutant::SliceIsAll) {
                 self.skip(flushed).await?;
             }
@@ -230,7 +235,7 @@ impl Shipper {
         while let Some(Replaced { names, by, at }) = self.replaced.front()
             && at.elapsed() >= REPLACED
         {
-            // What stays behind costs room and nothing else.
+            // A leftover chunk only costs space.
             if let Err(error) = self.sites.remove_replaced(names, by).await {
                 warn!(%error, "pieces of the log that are not needed any more stay");
             }
@@ -239,14 +244,16 @@ impl Shipper {
         Ok(())
     }
 
-    /// From which piece on all are sent again as one, if there are too many: the first that is no larger than all behind
-    /// it. So few stay, and a byte is sent again only into a piece that is far larger.
+    /// If there are too many chunks, returns the one from which they are merged: the first that is
+    /// no larger than all WAL after it. So few remain, and a byte is uploaded again only into a
+    /// much larger chunk.
     fn first_small(&self, flushed: Lsn) -> Option<&Piece> {
         let is_small = |part: &&Piece| part.bytes() <= flushed.0.saturating_sub(part.to.0);
         self.parts.iter().find(is_small).filter(|_| self.parts.len() >= PARTS_MAX)
     }
 
-    /// The next of the log is gone here: notes the gap, and goes on with what is there before `flushed`.
+    /// Records a gap for WAL that was already removed locally, and continues with the WAL that
+    /// exists before `flushed`.
     async fn skip(&mut self, flushed: Lsn) -> Result<(), Error> {
         let (timeline, from) = (self.timeline, self.until);
         let next = above(from, self.source.segment_bytes);
@@ -257,8 +264,9 @@ impl Shipper {
         Ok(())
     }
 
-    /// Sends what the sites lack of the ancestors, back to one of which they have something: whoever led it saw to those
-    /// before. Returns whether they had anything of this lineage.
+    /// Uploads the missing WAL of the ancestors, back to the first of which the repositories have
+    /// something: its primary took care of the earlier ones. Returns whether they had any WAL of
+    /// this lineage.
     async fn send_ancestors(&mut self, history: &History) -> Result<bool, Error> {
         let (mut lacking, mut known) = (Vec::new(), false);
         for pair in history.lineage().0.windows(2).rev() {
@@ -279,8 +287,9 @@ impl Shipper {
             while self.until < last {
                 self.ship(last).await?;
             }
-            // The rest is read where a recovery reads it, in the file of a later timeline: its own may end before the fork,
-            // if this member has not streamed all of it. That file is sent anyway, so it is no gap here if it is gone.
+            // The rest is read where a recovery reads it, from the file of a later timeline: the
+            // ancestor's own file may end before the fork if this member has not streamed all of
+            // it. The later file is uploaded anyway, so its absence is not a gap here.
             let bytes = self.source.segment_bytes;
             let later = history.timeline_of_segment(last.0 / bytes, bytes);
             while self.until < end
@@ -293,12 +302,12 @@ impl Shipper {
         Ok(known)
     }
 
-    /// The first position of a segment from `from` on, below `flushed`, from which on all are here. `flushed` itself if
-    /// there is none.
+    /// Returns the start of the first segment in `from..flushed` after which no local segment is
+    /// missing, or `flushed` if there is none.
     async fn oldest(&self, from: Lsn, flushed: Lsn) -> Result<Lsn, Error> {
         let bytes = self.source.segment_bytes;
         let all = self.source.segments().await?.into_iter();
-        // Files for later use are there as well, behind what is written.
+        // Preallocated and recycled segments also exist, after the written WAL.
         let counts =
             |s: &Segment| s.timeline == self.timeline && (from..flushed).contains(&s.start(bytes));
         let all: Vec<_> = all.filter(counts).collect();
@@ -307,12 +316,12 @@ impl Shipper {
         Ok(first.map_or(flushed, |segment| segment.start(bytes)))
     }
 
-    /// Makes a piece of what is here. `None` if it is not here any more.
+    /// Uploads a range of local WAL as one chunk. `None` if that WAL was already removed.
     pub(super) async fn send(&self, from: Lsn, to: Lsn) -> Result<Option<Piece>, Error> {
         self.send_of(self.timeline, from, to).await
     }
 
-    /// The same, out of the files of this timeline.
+    /// Like `send`, but reads the segment files of the timeline `files`.
     async fn send_of(&self, files: Timeline, from: Lsn, to: Lsn) -> Result<Option<Piece>, Error> {
         let piece = Piece { timeline: self.timeline, from, to, writer: self.writer.clone() };
         self.sites.prepare_write().await;
@@ -324,15 +333,15 @@ impl Shipper {
         let read = read.await?.map_err(|error| file_error(&self.source, &error.to_string()))?;
         let Some(sealed) = read else { return Ok(None) };
         match self.sites.create(&piece.name(), sealed.into()).await {
-            // Tried before, and the answer was lost: sealed twice, it does not look the same.
+            // A retry after a lost response: encrypting twice yields different bytes.
             Err(Error::Taken { .. }) => Ok(Some(piece)),
             done => done.map(|()| Some(piece)),
         }
     }
 }
 
-/// How far the sites have a timeline without a gap, and the pieces of its last slice. `None` if they have nothing
-/// of it. What lies before the last folder was whole when that was begun.
+/// Returns the end of a timeline's archived WAL and the chunks of its last slice; `None` if it has
+/// none. Only the last folder is listed: the earlier ones were complete when it was started.
 pub(super) async fn end_of(
     sites: &Sites,
     timeline: Timeline,
@@ -345,7 +354,7 @@ pub(super) async fn end_of(
     let last = format!("{LOG}/{:08X}/{last}", timeline.0);
     let pieces = super::pieces(sites, &last).await?;
     let Some(begin) = pieces.iter().map(|piece| piece.from).min() else { return Ok(None) };
-    // A gap is left to the other members: what is behind it counts.
+    // Other members backfill gaps, so the WAL after a gap counts.
     let mut run = begin.max(first);
     let mut until = reaches(&pieces, run);
     while let Some(next) = pieces.iter().map(|p| p.from).filter(|from| *from > until).min() {
@@ -368,8 +377,8 @@ async fn blocking<T: Send + 'static>(
     spawn_blocking(work).await.map_err(|error| Error::Refused(format!("a task failed: {error}")))
 }
 
-/// The time, and the log between two positions, which may lie in several segments. `None` where a file is gone, or has
-/// other pages: PostgreSQL uses files again.
+/// Reads a chunk's content: the current time, and the WAL between two LSNs, which may span
+/// segments. `None` if a file is gone or has other pages, since PostgreSQL recycles segments.
 fn read(source: &Source, timeline: Timeline, from: Lsn, to: Lsn) -> io::Result<Option<Vec<u8>>> {
     let length = usize::try_from(to.0 - from.0).unwrap_or(usize::MAX);
     let mut content = vec![0; TIME_BYTES + length];
@@ -394,7 +403,8 @@ fn read(source: &Source, timeline: Timeline, from: Lsn, to: Lsn) -> io::Result<O
     Ok(Some(content))
 }
 
-/// Whether every page that begins in it says that it is of this position. Behind a switch of segments pages are empty.
+/// Checks that every page that begins in `part` has the expected address. Pages after a segment
+/// switch are empty.
 fn has_pages(part: &[u8], from: Lsn) -> bool {
     let page = PAGE_BYTES as u64;
     let skip = usize::try_from((page - from.0 % page) % page).unwrap_or_default();
@@ -408,7 +418,8 @@ fn has_pages(part: &[u8], from: Lsn) -> bool {
     })
 }
 
-/// For people who look for a time. Nothing is decided by it.
+/// The current wall-clock time, for operators who search by time. The order of WAL never depends on
+/// it.
 pub fn now() -> WallMillis {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     WallMillis(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))

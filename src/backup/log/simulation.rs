@@ -1,6 +1,7 @@
-//! The archive under takeovers, from a seed. Shipper, gatherer and sites are the product's, on real files; three members
-//! write, follow, fork and recycle their log as PostgreSQL does. In the end a recovery has to get every byte of the last
-//! primary's log, and no other.
+//! Seeded simulation of the WAL archive under failovers. It runs the real uploader, fetcher and
+//! repositories on real files. Three members write, stream, fork and recycle their WAL as
+//! PostgreSQL does. In the end a recovery must get every byte of the last primary's WAL, and no
+//! other.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,11 +23,11 @@ use crate::{Error, Place, Seal, Sites};
 
 const PAGE: u64 = 8192;
 const SEGMENT: u64 = 2 * PAGE;
-/// The log crosses into another slice and another folder.
+/// Start LSN, chosen so that the WAL crosses a slice and a folder boundary.
 const BEGIN: u64 = FOLDER_BYTES - 8 * SEGMENT;
 const STEPS: usize = 120;
 
-/// A segment of the log with this history, as far as it is written.
+/// The content of a segment of this history, written up to `end`.
 fn segment(history: &History, number: u64, end: u64) -> Vec<u8> {
     let start = number * SEGMENT;
     let offset = |lsn: u64| lsn.saturating_sub(start).min(SEGMENT) as usize;
@@ -41,7 +42,7 @@ fn segment(history: &History, number: u64, end: u64) -> Vec<u8> {
     bytes
 }
 
-/// The first history that `history` was, for which the log up to `end` is all there is.
+/// The prefix of `history` that was current when the WAL ended at `end`.
 fn until(history: &History, end: u64) -> History {
     let timeline = history.timeline_of(Lsn(end - 1));
     let entries = history.entries.iter().filter(|e| e.timeline < timeline).cloned().collect();
@@ -55,15 +56,15 @@ struct Member {
     wal: PathBuf,
     history: History,
     end: u64,
-    /// Whether it takes itself for the primary. A deposed one does until it follows.
+    /// Whether the member believes that it is the primary. A deposed one does until it follows.
     leads: bool,
-    /// Its slot for the archive.
+    /// The LSN of its replication slot for the archive.
     kept: u64,
-    /// What its process for backups has told the agent.
+    /// The archived LSN that its backup process has reported to the agent.
     note: Option<(Timeline, Lsn)>,
     sites: Sites,
     shipper: Option<Shipper>,
-    /// Whether it fills holes. Where nobody is copied, primaries have to leave none.
+    /// Whether it backfills gaps. If no member is re-cloned, primaries must leave none.
     fills: bool,
 }
 
@@ -72,7 +73,7 @@ impl Member {
         self.wal.join(Segment { timeline, number }.file_name(SEGMENT))
     }
 
-    /// Has the log of its history up to `end`.
+    /// Writes the WAL of the member's history up to `end`.
     fn write(&mut self, end: u64) {
         for number in self.end / SEGMENT..end.div_ceil(SEGMENT) {
             let last = end.min((number + 1) * SEGMENT) - 1;
@@ -82,7 +83,7 @@ impl Member {
         self.end = end;
     }
 
-    /// Turns to another history, and is rewound where it has more than that.
+    /// Switches to another history, and rewinds any diverged WAL.
     fn turn(&mut self, to: History) {
         let same = |lsn: &u64| self.history.timeline_of(Lsn(*lsn)) == to.timeline_of(Lsn(*lsn));
         let forks = self.history.entries.iter().chain(&to.entries).map(|e| e.end.0);
@@ -94,7 +95,7 @@ impl Member {
         (self.history, self.leads, self.shipper) = (to, false, None);
     }
 
-    /// One turn of its process for backups.
+    /// Runs one tick of the member's backup process.
     async fn keep(&mut self) -> Result<(), Error> {
         let (timeline, end) = (self.history.timeline, Lsn(self.end));
         let source = Source { wal: self.wal.clone(), segment_bytes: SEGMENT, user: USER.clone() };
@@ -126,7 +127,7 @@ impl Member {
         Ok(())
     }
 
-    /// The agent moves the slot, and a checkpoint removes what is before it.
+    /// Advances the slot as the agent does, and removes the WAL before it as a checkpoint does.
     fn recycle(&mut self, minds_forks: bool) {
         let Some((timeline, mut sent)) = self.note else { return };
         if minds_forks {
@@ -136,7 +137,7 @@ impl Member {
         self.lose(self.kept);
     }
 
-    /// Has no segment any more that ends before this position.
+    /// Removes all segments that end before this LSN.
     fn lose(&self, before: u64) {
         for old in wal::segments(&self.wal, SEGMENT).unwrap() {
             if old.number < before / SEGMENT {
@@ -158,7 +159,7 @@ struct World {
     histories: BTreeMap<Timeline, History>,
     away: [bool; 2],
     takeovers: usize,
-    /// Whether the first member is copied now and then.
+    /// Whether the first member is occasionally re-cloned.
     copies: bool,
 }
 
@@ -169,7 +170,7 @@ fn sites(dir: &Path) -> Sites {
 
 impl World {
     fn new(seed: u64) -> Self {
-        // Sites sync what they get, which is most of the time on a disk.
+        // Repositories fsync every write, which would dominate the run time on a disk.
         let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         for name in ["site0", "site1", "spool", "0", "1", "2"] {
             fs::create_dir(dir.path().join(name)).unwrap();
@@ -204,11 +205,11 @@ impl World {
             (true, false) => fs::rename(gone, there).unwrap(),
             _ => {}
         }
-        // Longer than a site is left alone.
+        // Longer than the backoff of a failed repository.
         tokio::time::advance(Duration::from_secs(100)).await;
     }
 
-    /// Where a record ends.
+    /// Draws a record boundary in this range.
     fn position(&mut self, from: u64, to: u64) -> u64 {
         let lsn = self.draw.random_range(from..=to);
         let unit = if self.draw.random_ratio(1, 8) { SEGMENT } else { 64 };
@@ -223,7 +224,7 @@ impl World {
         self.members[n].write(end);
     }
 
-    /// Member `n` begins the next timeline at `at` of the primary's log.
+    /// Promotes member `n`, which starts the next timeline at `at` of the primary's WAL.
     fn promote(&mut self, n: usize, at: u64) {
         let last = &self.members[self.primary].history;
         let timeline = Timeline(last.timeline.0 + self.draw.random_range(1..3));
@@ -232,7 +233,7 @@ impl World {
         let member = &mut self.members[n];
         member.turn(History { timeline, entries });
         self.histories.insert(timeline, member.history.clone());
-        // With archive_mode PostgreSQL gives the parent's last segment another name.
+        // With `archive_mode`, PostgreSQL renames the parent's last segment.
         if self.draw.random() {
             let _ = fs::remove_file(member.path(parent, at / SEGMENT));
         }
@@ -261,7 +262,7 @@ impl World {
                 self.follow(n);
                 self.promote(n, self.members[n].end);
             }
-            // A restore in place, to somewhere in what the sites have.
+            // An in-place restore to some archived LSN.
             15 if self.members[n].keep().await.is_ok() => {
                 let at = self.position((end - 4 * SEGMENT).max(BEGIN + 64), end);
                 self.promote(n, at);
@@ -271,7 +272,8 @@ impl World {
                 let (site, away) = (self.draw.random_range(0..2), self.draw.random());
                 self.set_away(site, away).await;
             }
-            // A copy has no old log. The other two members are never copied, so somebody has it.
+            // A clone has no old WAL. The other two members are never re-cloned, so one of them has
+            // it.
             20 | 21 if self.copies && self.primary != 0 => {
                 self.follow(0);
                 self.members[0].lose(self.members[0].end - 1);
@@ -281,7 +283,8 @@ impl World {
         Ok(())
     }
 
-    /// Of two pieces with the same range a recovery takes either, as their random names have it. So each has to be true.
+    /// Checks the content of every chunk. Of two chunks with the same range a recovery may take
+    /// either, depending on their random names.
     async fn check_pieces(&self, sites: &Sites) -> Result<(), String> {
         let text = |error: Error| error.to_string();
         for piece in super::pieces(sites, LOG).await.map_err(text)? {
@@ -320,7 +323,8 @@ impl World {
         }
         let log = Gatherer::new(sites, seal(), history.timeline, SEGMENT, spool).await;
         let mut log = log.map_err(text)?;
-        // As PostgreSQL asks: by the newest timeline that had begun there, and then by older ones.
+        // Request segments as PostgreSQL does: from the newest timeline that had begun there, then
+        // from older ones.
         for number in BEGIN / SEGMENT..=end.div_ceil(SEGMENT) {
             let mut got = None;
             for entry in history.lineage().0.iter().rev().filter(|e| e.start.0 / SEGMENT <= number)
@@ -339,7 +343,7 @@ impl World {
     }
 }
 
-/// How many takeovers there were.
+/// Runs one seed and returns the number of failovers.
 async fn run(seed: u64, minds_forks: bool) -> Result<usize, String> {
     let mut world = World::new(seed);
     for _ in 0..STEPS {
@@ -373,7 +377,8 @@ async fn every_rule_is_missed_where_it_is_left_out() {
         HolesNotFilled,
         FilledAhead,
     ];
-    // The last one is the agent's: that only what was sent of the member's own log may go.
+    // The last case disables the agent's rule: only the archived part of the member's own WAL may
+    // be removed.
     for mutant in mutants.map(Some).into_iter().chain([None]) {
         LEFT_OUT.set(mutant);
         let mut seed = 0;

@@ -1,4 +1,5 @@
-//! Which backup serves a target, and what can be reached. Pure: told what backups there are, and how far the log goes.
+//! Selects the base backup for a recovery target, and computes recovery windows from the given
+//! backups and WAL ranges. Performs no I/O.
 
 use std::collections::BTreeSet;
 
@@ -9,12 +10,12 @@ use super::recovery::{self, Target};
 use crate::base::manifest::Summary;
 use crate::log::Reach;
 
-/// What can be reached.
+/// A range of LSNs and times that a restore can reach.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Window {
-    /// The first position and the last one.
+    /// The first and last LSN.
     pub positions: (Lsn, Lsn),
-    /// The first moment and the last one.
+    /// The first and last time.
     pub times: (WallMillis, WallMillis),
 }
 
@@ -25,19 +26,18 @@ impl std::fmt::Display for Window {
     }
 }
 
-/// A target and the backup that leads to it.
+/// The backup selected for a target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Choice<'a> {
-    /// The backup.
     pub backup: &'a Summary,
-    /// What else could be reached.
+    /// The recovery window that contains the target.
     pub window: Window,
 }
 
-/// Why a target cannot be reached.
+/// The reason why no backup reaches a target.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// No backup is on the way.
+    /// No backup is on the lineage with all the WAL that it needs.
     #[error(
         "no base backup has all WAL that leads to timeline {epoch}: take one with `hactl backup now`"
     )]
@@ -45,24 +45,23 @@ pub enum Refusal {
         /// The epoch to be restored.
         epoch: u64,
     },
-    /// It lies outside.
+    /// The target is outside all recovery windows.
     #[error(
         "{target} cannot be reached: everything {} can",
         windows.iter().map(Window::to_string).collect::<Vec<_>>().join(", and ")
     )]
     Outside {
-        /// What was wanted.
         target: String,
-        /// What can be reached: more than one where the log has gaps.
+        /// The recovery windows; more than one if the WAL has gaps.
         windows: Vec<Window>,
     },
 }
 
-/// The backup from which the least log has to be replayed until `target`. One with damaged pages serves only where no
-/// other does.
+/// Selects the backup that needs the least WAL replay to reach `target`. A backup with damaged
+/// pages is used only if no other one reaches it.
 ///
 /// # Errors
-/// None leads there.
+/// No backup reaches the target.
 pub fn choose<'a>(
     backups: &'a [Summary],
     reach: &Reach,
@@ -72,11 +71,12 @@ pub fn choose<'a>(
     find(backups, reach, target, doubted).map(|(choice, _)| choice)
 }
 
-/// The same in a log with gaps, whose newest part comes first: the newest in which the target can lie, and the choice
-/// there. A backup that is `doubted` serves only where no other does.
+/// Like `choose`, for several WAL ranges, newest first. Returns the backup for the newest range
+/// that can contain the target, and that range. A backup in `doubted` is used only if no other one
+/// reaches the target.
 ///
 /// # Errors
-/// None leads there.
+/// No backup reaches the target.
 pub fn find<'a, 'r>(
     backups: &'a [Summary],
     log: &'r [Reach],
@@ -94,7 +94,7 @@ pub fn find<'a, 'r>(
     })
 }
 
-/// All that can be reached, each with its part of the log.
+/// Returns all recovery windows, each with its WAL range.
 pub fn windows<'r>(
     backups: &[Summary],
     log: &'r [Reach],
@@ -122,21 +122,22 @@ fn within<'a>(
         Target::Latest => true,
         Target::Time(at) => backup.ended <= *at && *at <= window.times.1,
         Target::Lsn(lsn) => backup.stop <= *lsn && *lsn <= reach.to,
-        // Whatever began later ended later as well.
+        // A transaction that began after the backup also committed after it.
         Target::Transaction(id) => backup.next_xid <= whole(*id, first.next_xid, last.next_xid),
-        // Nobody knows where it lies: what comes first has it behind itself.
+        // The LSN of a restore point is unknown, so the oldest backup is the safest start.
         Target::Name(_) => backup.stop == oldest.stop,
     };
-    // Of those that are trusted alike the last one.
+    // Among equally trusted backups, take the newest.
     let backup = usable.iter().filter(is_before).max_by_key(|backup| trust(backup))?;
     Some(Choice { backup, window })
 }
 
-/// A transaction with the count of wraparounds above it, as backups know theirs: `first` and `last` are those of the oldest
-/// backup and of the newest. `xmin`, `pg_waldump` and PostgreSQL's messages give the lower half alone.
+/// Extends a 32-bit transaction ID with its wraparound epoch, as backups record it. `first` and
+/// `last` are the next IDs of the oldest and the newest backup. `xmin`, `pg_waldump` and
+/// PostgreSQL's messages show only the lower half.
 fn whole(id: u64, first: u64, last: u64) -> u64 {
     match u32::try_from(id) {
-        // The nearest one, as PostgreSQL compares them.
+        // Take the nearest ID, as PostgreSQL's comparison does.
         Ok(half) if id < first => {
             let ahead = half.wrapping_sub(last as u32).cast_signed();
             last.checked_add_signed(ahead.into()).unwrap_or(id)
@@ -145,7 +146,7 @@ fn whole(id: u64, first: u64, last: u64) -> u64 {
     }
 }
 
-/// Whether the log goes on where a backup ends, and has all that it needs.
+/// Checks whether a WAL range continues from a backup's end and has all WAL that the backup needs.
 fn leads(backup: &Summary, reach: &Reach) -> bool {
     let epoch = backup.stop_timeline.epoch();
     reach.from <= backup.start
@@ -173,7 +174,7 @@ mod tests {
 
     use super::*;
 
-    /// A backup whose positions, times and transactions are alike.
+    /// A backup whose LSNs, times and transaction IDs have the same values.
     fn backup(id: &str, epoch: u64, stop: u64) -> Summary {
         Summary {
             id: id.to_owned(),
@@ -216,9 +217,9 @@ mod tests {
         assert_eq!(found(&backups, Target::Transaction(240), &[]), Ok(("b", gap)));
         let refused = found(&backups, time(350), &[]).unwrap_err().to_string();
         assert!(refused.contains("(0/190 to 0/1F4), and from"), "{refused}");
-        // The nodes were lost before a backup led over the gap.
+        // The nodes were lost before a backup was taken after the gap.
         assert_eq!(found(&backups[..2], Target::Latest, &[]), Ok(("b", gap)));
-        // Doubt costs a longer replay, and never a commit.
+        // Avoiding a suspect backup costs a longer replay, but never a commit.
         assert_eq!(found(&backups[..2], Target::Latest, &["b"]), Ok(("a", gap)));
         assert_eq!(found(&backups, Target::Latest, &["c"]), Ok(("c", None)));
         assert_eq!(found(&backups[..2], Target::Name("x".to_owned()), &["a"]), Ok(("b", gap)));
@@ -254,7 +255,7 @@ mod tests {
             backup("a", 1, 40),
             backup("b", 1, 100),
             backup("c", 1, 200),
-            // It ended in what the first epoch lost when the second one began.
+            // This backup ended in WAL that the second epoch abandoned.
             backup("d", 1, 300),
             backup("e", 2, 400),
             spoiled,
@@ -283,7 +284,7 @@ mod tests {
             outside.contains("0/1F5 cannot be reached") && outside.contains("0/64"),
             "{outside}"
         );
-        // Better than none.
+        // A damaged backup is better than none.
         assert_eq!(choose(&backups[5..], &reach, &Target::Latest).unwrap().backup.id, "f");
         let nothing = choose(&backups[..1], &reach, &Target::Latest);
         assert_eq!(nothing, Err(Refusal::Nothing { epoch: 2 }));

@@ -1,4 +1,5 @@
-//! Frames out of packs, by few requests at once: a backup of many days has some blocks in a pack of each.
+//! Fetches frames from packs with few, concurrent range requests. An incremental backup has blocks
+//! in the packs of many earlier days.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,25 +10,26 @@ use crate::base::pack;
 use crate::base::part::Frame;
 use crate::{Error, Sites};
 
-/// What lies between two frames is read with them, up to so many bytes: a question costs more.
+/// Maximum gap between two frames that are read with one request. Reading the gap is cheaper than
+/// another request.
 const GAP: u64 = 64 << 10;
-/// From so many bytes on no more is asked for at a time. It is what a pack has.
+/// Size at which a batch of frames is full. It equals the size of a pack.
 const BYTES: u64 = 6 << 20;
-/// How many requests are on their way.
+/// Maximum number of concurrent requests.
 const ASKED: usize = 16;
 
-/// Frames that are wanted.
+/// A batch of frames to fetch.
 #[derive(Default)]
 pub struct Frames {
     frames: BTreeSet<Frame>,
-    /// What is read for them, at most.
+    /// Upper bound of the bytes that are read for the frames.
     bytes: u64,
 }
 
-/// What has them, by pack and first byte.
+/// The fetched byte ranges, by pack and offset.
 pub struct Fetched(BTreeMap<(u32, u64), Bytes>);
 
-/// What is read between a frame and the next one, if they are read as one.
+/// Returns the size of the gap between two frames, if one request reads both.
 fn between(frame: &Frame, next: &Frame) -> Option<u64> {
     let gap = next.range().start.saturating_sub(frame.range().end);
     (frame.pack == next.pack && gap <= GAP).then_some(gap)
@@ -47,7 +49,7 @@ impl Frames {
         self.bytes >= BYTES
     }
 
-    /// Reads them. `packs` has the names of their packs.
+    /// Fetches the frames. `packs` has the names of their packs.
     pub async fn fetch(self, sites: &Sites, packs: &[String]) -> Result<Fetched, Error> {
         let frames: Vec<_> = self.frames.into_iter().collect();
         let read = async |some: &[Frame]| {
@@ -61,7 +63,7 @@ impl Frames {
 }
 
 impl Fetched {
-    /// A frame, still sealed.
+    /// Returns a frame, still encrypted.
     pub fn get(&self, frame: Frame) -> Option<&[u8]> {
         let (&(pack, begin), bytes) = self.0.range(..=(frame.pack, frame.at.into())).next_back()?;
         let at = usize::try_from(u64::from(frame.at).checked_sub(begin)?).ok()?;

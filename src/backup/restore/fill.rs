@@ -1,4 +1,4 @@
-//! The threads that write what is not there yet.
+//! The worker threads of a restore, which fetch and write the missing blocks of files.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -21,10 +21,11 @@ use crate::base::pack::{self, Contents};
 use crate::base::part::{self, BLOCK, Block, Frame, PART, Part};
 use crate::{Seal, Sites};
 
-/// Bytes of files that are done at a time: so much can be in one pack.
+/// Amount of file data per batch. One pack can describe this much.
 const BATCH: u64 = 64 << 20;
 
-/// A part that is to be written: of which entry, the how many-th, and which list of its pack has it.
+/// A file part to restore: the index of its manifest entry, its index in the file, and the index of
+/// its block list in the pack.
 #[derive(Clone, Copy)]
 struct Wanted {
     entry: u32,
@@ -32,13 +33,13 @@ struct Wanted {
     list: u32,
 }
 
-/// Parts whose lists are in one pack.
+/// Parts whose block lists are in one pack.
 struct Batch {
     pack: u32,
     parts: Vec<Wanted>,
 }
 
-/// A part, and which of its blocks are not there yet.
+/// A part, and which of its blocks must be fetched.
 struct Lacking {
     wanted: Wanted,
     part: Part,
@@ -67,7 +68,7 @@ struct Fill {
     user: Option<OsUser>,
 }
 
-/// Ends the threads when nobody waits for them any more.
+/// Stops the threads when the restore is canceled.
 struct Guard(Arc<Fill>);
 
 impl Drop for Guard {
@@ -76,7 +77,7 @@ impl Drop for Guard {
     }
 }
 
-/// Gives all files their content, and syncs them.
+/// Writes the content of all files, and syncs them.
 pub async fn fill(
     job: &Job,
     place: &Arc<Place>,
@@ -113,7 +114,7 @@ pub async fn fill(
                 if done.is_err() {
                     fill.stop.store(true, Ordering::Relaxed);
                 }
-                // Whoever waited may be gone.
+                // The receiver may have been dropped.
                 let _ = tell.blocking_send(done);
             };
             let thread = std::thread::Builder::new().name("restore".to_owned()).spawn(work);
@@ -124,7 +125,8 @@ pub async fn fill(
         while let Some(told) = told.recv().await {
             match told {
                 Ok(()) => done += 1,
-                // Others end because of the one that failed.
+                // The other threads stop because of the one that failed, so its error takes
+                // precedence.
                 Err(error) if matches!(failed, None | Some(Error::Stopped)) => failed = Some(error),
                 Err(_) => {}
             }
@@ -138,7 +140,7 @@ pub async fn fill(
     Ok(())
 }
 
-/// What is to be done, by the packs that say how.
+/// Splits the work into batches, by the pack that holds each part's block list.
 fn batches(manifest: &Manifest) -> Vec<Batch> {
     let mut packs: BTreeMap<u32, Vec<Wanted>> = BTreeMap::new();
     for (entry, file) in (0..).zip(&manifest.list.entries) {
@@ -184,7 +186,7 @@ impl Fill {
         let pack = &self.manifest.list.packs[batch.pack as usize];
         let contents = self.shelf.get(&self.sites, &self.seal, pack);
         let contents = self.runtime.block_on(contents)?;
-        // Neighbouring parts have neighbouring frames, in each of the packs that the days have left.
+        // Adjacent parts have adjacent frames, in the packs of each earlier backup.
         let (mut some, mut frames) = (Vec::new(), Frames::default());
         for (nth, wanted) in batch.parts.iter().enumerate() {
             let lacking = self.lacking(*wanted, &contents)?;
@@ -199,13 +201,14 @@ impl Fill {
         Ok(())
     }
 
-    /// The file of a part, where that begins, and its name.
+    /// Opens the file of a part. Returns it with the part's offset and the file's path.
     fn open(&self, wanted: Wanted) -> Result<(File, u64, PathBuf), Error> {
         if self.stop.load(Ordering::Relaxed) {
             return Err(Error::Stopped);
         }
         let path = self.place.path(&self.manifest.list.entries[wanted.entry as usize]);
-        // Sites are never asked with the rights of that user: the runtime would make threads that keep them.
+        // Repositories are never accessed with that user's permissions: the runtime would spawn
+        // threads that keep them.
         let open = || {
             let file = OpenOptions::new().read(true).write(true).open(&path);
             file.map_err(Error::at(&path))
@@ -214,7 +217,7 @@ impl Fill {
         Ok((file, u64::from(wanted.nth) * PART as u64, path))
     }
 
-    /// Looks what a part has not yet.
+    /// Finds the blocks of a part that are missing or differ in the existing file.
     fn lacking(&self, wanted: Wanted, contents: &Contents) -> Result<Lacking, Error> {
         let part = contents.part(wanted.list)?;
         let mut blocks = vec![true; part.blocks.len()];
@@ -231,7 +234,7 @@ impl Fill {
         Ok(Lacking { wanted, part, blocks })
     }
 
-    /// Writes that.
+    /// Writes the missing blocks of a part.
     fn write(
         &self,
         lacking: &Lacking,
@@ -260,7 +263,7 @@ impl Fill {
         Ok(())
     }
 
-    /// The blocks that are lacking, each in its place.
+    /// Returns a buffer for the part with the missing blocks at their offsets.
     fn content(
         &self,
         lacking: &Lacking,
@@ -277,7 +280,7 @@ impl Fill {
             let open = |sealed: &[u8]| pack::open(&self.seal, id, frame, sealed);
             let plain = match fetched.get(frame).map(open) {
                 Some(Ok(plain)) => plain,
-                // Another site may have it undamaged.
+                // Another repository may have an intact copy.
                 _ => {
                     let again = pack::read(&self.sites, id, frame.range(), |sealed| open(&sealed));
                     self.runtime.block_on(again)?
@@ -315,9 +318,10 @@ impl Fill {
     }
 }
 
-/// Has the system begin to write to the disk, so that less is left in the end.
+/// Starts writeback of a file, so that the final sync has less to do.
 fn begin_sync(file: &File) {
     use std::os::fd::AsRawFd as _;
-    // SAFETY: the file is open, and its whole length is meant. If it fails nothing is lost but time.
+    // SAFETY: the descriptor is open, and a zero length means the whole file. A failure only costs
+    // time.
     unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
 }

@@ -1,4 +1,4 @@
-//! What a restore may write to, and what it makes of it.
+//! Validates, prepares and finalizes the target directory of a restore.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -16,11 +16,11 @@ use crate::base::Progress;
 use crate::base::manifest::{Entry, Kind, Manifest, Name};
 use crate::base::scan::CONTROL;
 
-/// Says that a restore has begun here: only another restore makes something of it.
+/// Marker file of an unfinished restore. Only another restore can use such a directory.
 const MARK: &str = "quorate.restore";
-/// The control file until all else is there.
+/// Temporary name of the control file until everything else is restored.
 const HELD: &str = "global/pg_control.restored";
-/// How long a restore that was given up may take to end.
+/// Maximum wait for a canceled restore to release the directory.
 const OTHERS: Duration = Duration::from_secs(30);
 const LABEL: &str = "backup_label";
 const WAL: &str = "pg_wal";
@@ -29,14 +29,14 @@ const WAL: &str = "pg_wal";
 pub struct Place {
     /// The data directory.
     pub data: PathBuf,
-    /// Which files had content before, by their numbers among the entries.
+    /// Manifest indexes of the files that already had content.
     pub old: BTreeSet<u32>,
-    /// Keeps others out until the last thread has ended.
+    /// The locked marker file, which excludes other restores until the last thread has exited.
     _mark: File,
 }
 
 impl Place {
-    /// Where an entry is written to.
+    /// The path to which an entry is written.
     pub fn path(&self, entry: &Entry) -> PathBuf {
         match entry.path.0 == CONTROL.as_bytes() {
             true => self.data.join(HELD),
@@ -49,7 +49,7 @@ fn refused<T>(path: &Path, why: impl Into<String>) -> Result<T, Error> {
     Err(Error::Place { path: path.to_owned(), why: why.into() })
 }
 
-/// What there is, but for nothing.
+/// Maps `NotFound` to `None`, and adds the path to other errors.
 fn there<T>(path: &Path, result: io::Result<T>) -> Result<Option<T>, Error> {
     match result {
         Ok(value) => Ok(Some(value)),
@@ -62,12 +62,12 @@ fn names(dir: &Path) -> Result<Vec<PathBuf>, Error> {
     let Some(entries) = there(dir, fs::read_dir(dir))? else { return Ok(Vec::new()) };
     let names: io::Result<Vec<_>> = entries.map(|e| Ok(PathBuf::from(e?.file_name()))).collect();
     let mut names = names.map_err(Error::at(dir))?;
-    // Of the file system, in the directory that a disk is mounted at.
+    // `lost+found` belongs to the file system that is mounted here.
     names.retain(|name| name.as_os_str() != "lost+found");
     Ok(names)
 }
 
-/// Whether the place is one for this backup. Changes nothing.
+/// Checks that the backup can be restored to the job's directories. Changes nothing.
 fn judge(job: &Job, manifest: &Manifest) -> Result<(), Error> {
     let data = &job.data;
     if !data.is_absolute() {
@@ -104,7 +104,7 @@ fn judge(job: &Job, manifest: &Manifest) -> Result<(), Error> {
         if !to.is_absolute() {
             return refused(to, "name it from the root on");
         }
-        // Each has what the others lack, and would remove it there.
+        // Nested directories would remove each other's files as unknown.
         let mut others = links.iter().filter(|(other, _)| *other != link).map(|(_, to)| to);
         if others.any(|other| other.starts_with(to)) || to.starts_with(data) || data.starts_with(to)
         {
@@ -124,13 +124,13 @@ fn judge(job: &Job, manifest: &Manifest) -> Result<(), Error> {
     is_alone(job, &links)?;
     match names.is_empty() {
         true => has_room(data, manifest, &links),
-        // How much of it is there already turns out later.
+        // The amount of reusable data is not known yet.
         false => Ok(()),
     }
 }
 
-/// Whether no other data directory has its log or a tablespace where this restore removes what it does not know. A copy
-/// of a data directory has the links of the original.
+/// Checks that no other data directory has its WAL or a tablespace where this restore removes
+/// unknown files. A copy of a data directory has the links of the original.
 fn is_alone(job: &Job, links: &BTreeMap<PathBuf, PathBuf>) -> Result<(), Error> {
     let data = job.data.canonicalize().ok();
     let mut own = links.clone();
@@ -138,7 +138,7 @@ fn is_alone(job: &Job, links: &BTreeMap<PathBuf, PathBuf>) -> Result<(), Error> 
     let others = running().into_iter().chain(job.others.iter().cloned());
     let others = others.filter_map(|other| other.canonicalize().ok());
     for other in others.filter(|other| Some(other) != data.as_ref()).collect::<BTreeSet<_>>() {
-        // Nothing of what may not even be looked at can be removed.
+        // A directory that cannot even be read cannot be removed either.
         let outlying = outlying::of(&other).unwrap_or_default().into_iter().map(|one| one.dir);
         let theirs = outlying.chain([other.join(WAL)]).filter_map(|dir| dir.canonicalize().ok());
         let theirs: Vec<_> = theirs.collect();
@@ -158,13 +158,13 @@ fn is_alone(job: &Job, links: &BTreeMap<PathBuf, PathBuf>) -> Result<(), Error> 
     Ok(())
 }
 
-/// Whether everything fits on its disk.
+/// Checks that each file system has enough free space.
 fn has_room(
     data: &Path,
     manifest: &Manifest,
     links: &BTreeMap<PathBuf, PathBuf>,
 ) -> Result<(), Error> {
-    // Files of one disk count together, whichever directory they are in.
+    // Files on one file system count together, whichever directory they are in.
     let mut tops: BTreeMap<&Path, u64> = BTreeMap::new();
     for entry in &manifest.list.entries {
         let link = links.iter().find(|(link, _)| entry.path.path().starts_with(link));
@@ -190,7 +190,8 @@ fn has_room(
     Ok(())
 }
 
-/// The processes of PostgreSQL on this machine, each with a link to where it works: that is its data directory.
+/// The PostgreSQL processes on this machine, each with the link to its working directory, which is
+/// its data directory.
 fn servers() -> impl Iterator<Item = (u32, PathBuf)> {
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     processes.filter_map(|entry| {
@@ -205,14 +206,14 @@ pub fn running() -> BTreeSet<PathBuf> {
     servers().filter_map(|(_, works)| fs::read_link(works).ok()).collect()
 }
 
-/// A process of PostgreSQL whose data directory this is.
+/// Returns the PID of a PostgreSQL process that uses this data directory.
 pub fn server_in(data: &Path) -> Option<u32> {
     let own = fs::metadata(data).ok()?;
     let is_own = |dir: fs::Metadata| (dir.dev(), dir.ino()) == (own.dev(), own.ino());
     servers().find_map(|(process, works)| fs::metadata(works).is_ok_and(is_own).then_some(process))
 }
 
-/// Links of the data directory that lead to other places, and where to.
+/// The symbolic links of the data directory for tablespaces and WAL, with their targets.
 fn elsewhere(job: &Job, manifest: &Manifest) -> BTreeMap<PathBuf, PathBuf> {
     let tablespaces = manifest.list.tablespaces.iter().map(|(number, was)| {
         let below = || Some(job.tablespaces_below.as_ref()?.join(number.to_string()));
@@ -224,8 +225,8 @@ fn elsewhere(job: &Job, manifest: &Manifest) -> BTreeMap<PathBuf, PathBuf> {
     tablespaces.chain(wal).collect()
 }
 
-/// Marks the directory, for this restore alone. One that was given up has threads that end soon, and must not write
-/// after this one.
+/// Creates and locks the marker file. The threads of a canceled restore exit soon, and must not
+/// write after this restore has begun.
 fn mark(job: &Job) -> Result<File, Error> {
     let (path, begun) = (job.data.join(MARK), Instant::now());
     loop {
@@ -233,7 +234,7 @@ fn mark(job: &Job) -> Result<File, Error> {
         match file.try_lock() {
             Ok(()) => {
                 let own = file.metadata().map_err(Error::at(&path))?.ino();
-                // Whoever had it may just have removed it.
+                // The previous holder may just have removed the file.
                 if there(&path, fs::metadata(&path))?.is_some_and(|named| named.ino() == own) {
                     return Ok(file);
                 }
@@ -247,12 +248,13 @@ fn mark(job: &Job) -> Result<File, Error> {
     }
 }
 
-/// Whether a restore into this directory was begun, and has not ended.
+/// Checks whether a restore into this directory was started and has not completed.
 pub fn is_unfinished(data: &Path) -> bool {
     data.join(MARK).exists() && !data.join(CONTROL).exists()
 }
 
-/// Creates the top directories for the job's owner, who may lack the right to. Everything else is done as that user.
+/// Creates the top directories for the job's owner, who may lack the permission to. Everything else
+/// is done as that user.
 pub fn provide(job: &Job, manifest: &Manifest) -> Result<(), Error> {
     judge(job, manifest)?;
     let Some(owner) = job.owner else { return Ok(()) };
@@ -280,7 +282,7 @@ fn hand_over(dir: &Path, (user, group): (u32, u32)) -> io::Result<()> {
             Ok(link) if link.is_symlink() => return Ok(()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 fs::create_dir(&path)?;
-                // Whatever the umask is, `owner` has to get through.
+                // `owner` must be able to traverse it, regardless of the umask.
                 open(&path, libc::O_NOFOLLOW)?
                     .set_permissions(fs::Permissions::from_mode(0o755))?;
                 libc::O_NOFOLLOW
@@ -296,7 +298,8 @@ fn hand_over(dir: &Path, (user, group): (u32, u32)) -> io::Result<()> {
     Ok(())
 }
 
-/// Judges the place and prepares it: everything has its name and length, and no server starts there.
+/// Validates and prepares the directory. Afterwards all files exist with their final length, and no
+/// server can start there.
 pub fn begin(job: &Job, manifest: &Manifest, progress: &Progress) -> Result<Place, Error> {
     judge(job, manifest)?;
     let data = &job.data;
@@ -328,7 +331,7 @@ pub fn begin(job: &Job, manifest: &Manifest, progress: &Progress) -> Result<Plac
             Kind::Link(to) => link(job, to.path(), &path)?,
             Kind::File { bytes, parts, .. } => {
                 let file = open(job, &path, entry.mode)?;
-                // Where a part is missing there are zeroes, whatever was there.
+                // A missing part must read as zeros, regardless of the old content.
                 if parts.contains(&None) {
                     file.set_len(0).map_err(Error::at(&path))?;
                 }
@@ -342,8 +345,8 @@ pub fn begin(job: &Job, manifest: &Manifest, progress: &Progress) -> Result<Plac
     Ok(place)
 }
 
-/// Removes what the backup does not have, or has as something else. Links are not followed, but for those to places of
-/// this restore.
+/// Removes entries that the backup lacks or has with another type. Only links to this restore's own
+/// directories are followed.
 fn clear(
     data: &Path,
     wanted: &BTreeMap<&Path, &Entry>,
@@ -357,11 +360,11 @@ fn clear(
             let same = match wanted.get(&*within).map(|entry| &entry.kind) {
                 Some(Kind::Directory) if about.is_symlink() => match links.get(&within) {
                     Some(to) => fs::read_link(&path).is_ok_and(|old| old == *to),
-                    // The disk of the log stays where it is.
+                    // An existing link to a separate WAL disk is kept.
                     None => within.as_os_str() == WAL && path.is_dir(),
                 },
                 Some(Kind::Directory) => about.is_dir() && !links.contains_key(&within),
-                // Under its other name it may be another server's.
+                // A file with another hard link may belong to another server.
                 Some(Kind::File { .. }) => about.is_file() && about.nlink() == 1,
                 Some(Kind::Link(to)) => fs::read_link(&path).is_ok_and(|old| Name::of(&old) == *to),
                 None => within.as_os_str() == MARK,
@@ -380,7 +383,8 @@ fn clear(
     Ok(())
 }
 
-/// Puts the last files into their places, once everything is synced: from now on a server can start.
+/// Writes the last files and renames the control file into place once everything is synced. A
+/// server can start from then on.
 pub fn end(
     job: &Job,
     manifest: &Manifest,
@@ -420,7 +424,7 @@ fn own(job: &Job, path: &Path) -> Result<(), Error> {
 }
 
 fn directory(job: &Job, path: &Path, mode: u32) -> Result<(), Error> {
-    // What is there may be a link to a directory.
+    // The path may be a link to a directory.
     if !path.is_dir() {
         fs::create_dir_all(path).map_err(Error::at(path))?;
     }
@@ -436,7 +440,7 @@ fn link(job: &Job, to: &Path, path: &Path) -> Result<(), Error> {
     own(job, path)
 }
 
-/// Opens a file for writing, with its owner and mode. What was in it stays.
+/// Opens a file for writing without truncating it, and sets its owner and mode.
 fn open(job: &Job, path: &Path, mode: u32) -> Result<File, Error> {
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(false).mode(mode).custom_flags(libc::O_NOFOLLOW);

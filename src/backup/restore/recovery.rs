@@ -1,4 +1,4 @@
-//! How far PostgreSQL is to replay the log after a restore.
+//! Recovery targets, and the PostgreSQL settings for point-in-time recovery after a restore.
 
 use std::cmp::Ordering;
 
@@ -45,18 +45,17 @@ impl PartialOrd<WallMicros> for WallMillis {
     }
 }
 
-/// Where a recovery is to end.
+/// The point at which a recovery ends.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Target {
-    /// Where the log ends.
+    /// The end of the WAL.
     Latest,
-    /// What was committed until then.
+    /// A time. Transactions committed until then are replayed.
     Time(WallMicros),
-    /// A position in the log.
     Lsn(Lsn),
     /// A restore point, made by `pg_create_restore_point`.
     Name(String),
-    /// A transaction.
+    /// A transaction ID.
     Transaction(u64),
 }
 
@@ -75,35 +74,34 @@ impl Target {
     }
 }
 
-/// What PostgreSQL does at the target.
+/// The action at the recovery target: `recovery_target_action`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Then {
-    /// It becomes a primary.
+    /// The server becomes a primary.
     #[default]
     Promote,
-    /// It answers reads, so that somebody can look, and waits.
+    /// The server pauses replay and accepts read-only queries, for inspection.
     Pause,
-    /// It stops.
+    /// The server shuts down.
     Shutdown,
 }
 
-/// What a recovery is to do.
+/// The settings of a recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recovery {
-    /// Where it ends.
     pub target: Target,
-    /// Whether what is exactly at the target is still replayed.
+    /// Whether the record exactly at the target is replayed.
     pub inclusive: bool,
-    /// The timeline that leads there. It is always named: the newest one may be another cluster's, or a mistake.
+    /// The target timeline. It is always explicit: the newest one may be another cluster's, or a
+    /// mistake.
     pub timeline: Timeline,
-    /// `restore_command`: fetches the log.
+    /// The `restore_command` that fetches WAL.
     pub command: String,
-    /// What comes then.
     pub then: Then,
 }
 
 impl Recovery {
-    /// PostgreSQL's settings for it.
+    /// Returns the PostgreSQL parameters for this recovery.
     pub fn settings(&self) -> Vec<(&'static str, String)> {
         let target = match &self.target {
             Target::Latest => None,
@@ -132,8 +130,8 @@ impl Recovery {
         settings
     }
 
-    /// The content of `postgresql.auto.conf` with these settings, and without those of an earlier recovery: PostgreSQL
-    /// takes one target alone.
+    /// Returns the content of `postgresql.auto.conf` with these settings in place of those of an
+    /// earlier recovery: PostgreSQL accepts only one target.
     pub fn added_to(&self, old: &[u8]) -> Vec<u8> {
         let of_recovery = |line: &[u8]| {
             let line = line.trim_ascii_start();
@@ -154,7 +152,7 @@ impl Recovery {
     }
 }
 
-/// A time as PostgreSQL and people read it.
+/// Formats a time for PostgreSQL and for messages.
 pub(super) fn time(at: impl Into<WallMicros>) -> String {
     let micros = at.into().0;
     let (seconds, rest) = (micros / 1_000_000, micros % 1_000_000);

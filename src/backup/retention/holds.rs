@@ -16,11 +16,11 @@ const BYTES_MAX: usize = 64;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Hold {
-    /// Retention never removes it.
+    /// Retention never removes the backup.
     Keep,
     /// Retention decides again.
     Release,
-    /// It is removed, also if a repository brings it back.
+    /// The backup is removed, even if a repository brings it back.
     Expire,
 }
 
@@ -32,10 +32,10 @@ pub struct Holds {
 }
 
 impl Holds {
-    /// Reads them. An unreadable decision keeps its backup.
+    /// Reads all decisions. An unreadable decision keeps its backup.
     ///
     /// # Errors
-    /// A repository does not answer: it may have the only copy of a decision.
+    /// A repository does not respond: it may have the only copy of a decision.
     pub async fn read(sites: &Sites, seal: &Seal) -> Result<Self, Error> {
         let mut all = BTreeMap::<String, (Hold, Vec<String>)>::new();
         for object in sites.list(PREFIX, "").await? {
@@ -62,7 +62,7 @@ impl Holds {
     /// Records a decision that replaces the one that was read.
     ///
     /// # Errors
-    /// It cannot be written, or somebody else has decided at the same time.
+    /// It cannot be written, or another operator has decided at the same time.
     pub async fn set(
         &self,
         sites: &Sites,

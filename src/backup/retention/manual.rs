@@ -7,27 +7,24 @@ use crate::restore::windows;
 use crate::trial::Verification;
 use crate::{Error, Seal, Sites};
 
-/// Why a backup is left as it is.
+/// The reason why an operator's request was not carried out.
 #[derive(Debug, thiserror::Error)]
 pub enum Refusal {
-    /// A repository failed.
     #[error(transparent)]
     Repository(#[from] Error),
-    /// The name is wrong.
     #[error("there is no backup {0:?}: `hactl backup list` shows their names")]
     Unknown(String),
-    /// Keeping it would promise a restore that fails.
+    /// Keeping the backup would promise a restore that fails.
     #[error("backup {backup} can no longer be restored: {missing} is missing")]
     Incomplete {
-        /// The backup.
         backup: String,
-        /// An object that it needs.
+        /// An object that the backup needs.
         missing: String,
     },
-    /// Somebody wants it kept.
+    /// An operator has pinned the backup.
     #[error("backup {0} is kept by hand: run `hactl backup keep --release {0}` first")]
     Kept(String),
-    /// Nothing else restores the current data.
+    /// No other backup restores the current data.
     #[error(
         "backup {0} is the last good one that leads to the current data: run `hactl backup now` first"
     )]
@@ -79,7 +76,7 @@ pub async fn may_expire(place: &Place, backup: &str) -> Result<(), Refusal> {
         return Err(Refusal::Kept(backup.to_owned()));
     }
     let all = Backups::read(sites, seal).await?.readable;
-    // An unreadable one restores nothing, and stops all expiry until it is gone.
+    // An unreadable backup restores nothing, and blocks all expiry until it is removed.
     if !all.iter().any(|summary| summary.id == backup) {
         return Ok(());
     }

@@ -1,4 +1,5 @@
-//! Made-up clusters: what could be restored before can be restored after.
+//! Retention tests on generated cluster histories: every point of the window that was restorable
+//! before expiry stays restorable.
 
 use proptest::prelude::*;
 use rand::SeedableRng as _;
@@ -7,7 +8,7 @@ use rand::rngs::StdRng;
 use super::*;
 use crate::mutant::LEFT_OUT;
 
-/// Some moment in the life of a cluster, and where its log was then.
+/// A point in a cluster's history, with its timeline and LSN.
 #[derive(Debug, Clone, Copy)]
 struct Moment {
     at: u64,
@@ -15,7 +16,7 @@ struct Moment {
     lsn: Lsn,
 }
 
-/// A cluster that lives at random, with one event a tick.
+/// A random cluster history with one event per tick.
 #[derive(Debug, Default)]
 struct Life {
     lineage: Lineage,
@@ -33,10 +34,10 @@ fn live(events: &[(u8, u8)]) -> Life {
     for (tick, (event, size)) in events.iter().enumerate() {
         let at = (tick as u64 + 1) * TICK_MS;
         let (began, from) = (WallMillis(at), lsn);
-        // More than what stays behind a backup without being asked for.
+        // Advance by more than the WAL that is always kept after a backup.
         lsn.0 += (u64::from(*size) + 1) * (BEHIND + 8192);
         match event % 8 {
-            // A backup, sometimes a bad one.
+            // A backup, sometimes a damaged one.
             0..=2 => life.backups.push(Backup {
                 id: format!("b{tick}"),
                 start: (timeline, from),
@@ -45,7 +46,7 @@ fn live(events: &[(u8, u8)]) -> Life {
                 ended: WallMillis(at + 1),
                 good: size % 5 != 0,
             }),
-            // A takeover; or everything goes back to an earlier moment, by a restore.
+            // A failover, or a restore to an earlier point.
             3 | 4 => {
                 let back = (event % 8 == 4 && !life.moments.is_empty())
                     .then(|| life.moments[usize::from(*size) % life.moments.len()]);
@@ -64,7 +65,8 @@ fn live(events: &[(u8, u8)]) -> Life {
     life
 }
 
-/// Whether a backup and the log take the cluster to a moment: walked backwards, apart from what is tested.
+/// Checks whether a backup and the WAL reach a point. It walks backward, independently of the code
+/// under test.
 fn reaches(
     life: &Life,
     backup: &Backup,
@@ -94,7 +96,7 @@ fn reaches(
     }
 }
 
-/// Whether every byte of a part stays.
+/// Checks whether every byte of a WAL range is kept.
 fn stays(needed: &Needed, timeline: Timeline, part: Range<Lsn>) -> bool {
     let mut at = part.start;
     while at < part.end {
@@ -106,7 +108,7 @@ fn stays(needed: &Needed, timeline: Timeline, part: Range<Lsn>) -> bool {
     true
 }
 
-/// Whether all that has to stay of this life does.
+/// Checks that retention keeps everything that this history needs.
 fn check(events: &[(u8, u8)], window: u64, pinned: usize) -> Result<(), TestCaseError> {
     let life = live(events);
     let now = events.len() as u64 * TICK_MS + 10;
@@ -130,7 +132,7 @@ fn check(events: &[(u8, u8)], window: u64, pinned: usize) -> Result<(), TestCase
             .any(|b| reaches(&life, b, *moment, |timeline, part| stays(&needed, timeline, part)));
         prop_assert_eq!(before, after, "{:?} of {:?}, with {:?}", moment, life, needed);
     }
-    // What stays for its own sake can be restored.
+    // Every kept backup can be restored.
     for backup in life.backups.iter().filter(|b| needed.backups.contains_key(&b.id)) {
         prop_assert!(stays(&needed, backup.stop.0, backup.start.1..backup.stop.1));
     }
@@ -190,7 +192,7 @@ fn what_lies_before_the_window_goes() {
     assert!(!needed.has(Timeline(1), &(Lsn(far)..Lsn(far * 2))));
     assert!(needed.has(Timeline(1), &(Lsn(far * 2)..Lsn(far * 2 + 1))));
     assert!(needed.has(Timeline(1), &(Lsn(far * 9)..Lsn(far * 10))));
-    // One that is kept for its own sake needs no more log than its own.
+    // A pinned backup keeps only the WAL that makes it consistent.
     let pinned = kept(&Rules { pinned: ["a".to_owned()].into(), ..rules });
     assert_eq!(pinned.backups.len(), 3);
     assert!(pinned.has(Timeline(1), &(Lsn(far)..Lsn(far + 10))));
@@ -235,7 +237,7 @@ fn a_day_passes_before_something_is_removed() {
     let at = |days: u64| WallMillis(days * GRACE_MS);
     let first = due(names(&["a", "b"]), &BTreeMap::new(), at(1));
     assert_eq!((first.remove.len(), first.marks.len()), (0, 2));
-    // Something needs one of them again, for a while.
+    // One of the objects is temporarily needed again.
     let second = due(names(&["a"]), &first.marks, WallMillis(at(2).0 - 1));
     assert_eq!((second.remove.len(), second.marks.len()), (0, 1));
     let third = due(names(&["a", "b"]), &second.marks, at(2));

@@ -1,4 +1,4 @@
-//! Removes what is needed no more: the order in which it is asked, marked and removed.
+//! Expiry: lists the repositories, marks unneeded objects, and removes them in a safe order.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,17 +10,17 @@ use super::{Backup, Lineage, Needed, Rules, due, needed};
 use crate::base::{self, Backups, Summary};
 use crate::{Error, Seal, Sites, log, trial};
 
-/// Where marks are. Each object has all of them, and the newest counts.
+/// The folder of expiry marks. Each object holds all marks, and the newest counts.
 const MARKS: &str = "mark";
-/// Most bytes of them.
+/// Maximum size of an object with marks.
 const MARKS_BYTES_MAX: usize = 256 << 20;
 
-/// What was done.
+/// The result of one expiry run.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Tidied {
-    /// What is needed no more, and since when. [`Sites::compare`] must not bring it back.
+    /// The unneeded objects, and since when. [`Sites::compare`] must not restore them.
     pub marks: BTreeMap<String, WallMillis>,
-    /// How many objects were removed.
+    /// Number of removed objects.
     pub removed: usize,
 }
 
@@ -59,7 +59,7 @@ pub async fn evaluate(
     rules: &Rules,
     now: WallMillis,
 ) -> Result<Verdict, Error> {
-    // Every site has to answer here: what is read next makes do with one.
+    // Every repository must respond to this listing: the next read is satisfied with one.
     let all = sites.list("backup", "").await?;
     let found = Backups::read(sites, seal).await?;
     if let Some(error) = found.unreadable.into_iter().next() {
@@ -106,11 +106,12 @@ fn name(backup: &Backup) -> String {
     format!("backup/{}", backup.id)
 }
 
-/// Marks what is needed no more, and removes what has been marked for a day. To be called every few hours, by one
-/// process of a cluster; backups may run meanwhile.
+/// Marks unneeded objects, and removes those that have been marked for a day. One process per
+/// cluster should call it every few hours. Backups may run meanwhile.
 ///
 /// # Errors
-/// It is not known what is there, or what a backup needs. Then nothing is removed.
+/// The content of the repositories, or the objects that a backup needs, cannot be determined.
+/// Nothing is removed then.
 pub async fn tidy(
     sites: &Sites,
     seal: &Seal,
@@ -153,7 +154,7 @@ pub async fn tidy(
     {
         return Ok(Tidied { marks: due.marks, removed: 0 });
     }
-    // First the backups: none may be there without what it needs.
+    // Manifests are removed first: no backup may exist without the objects that it needs.
     let (first, rest): (Vec<_>, Vec<_>) =
         due.remove.into_iter().partition(|name| old.contains(name));
     sites.remove_in_order(&first, &rest).await?;
@@ -178,7 +179,8 @@ fn end_marker(
     (is_last && is_after_backup).then_some(last)
 }
 
-/// Packs that no backup needs. Those after the newest backup belong to one that is under way, or goes on later.
+/// Finds the packs that no backup needs. Those after the newest backup belong to one that is
+/// running or will be resumed.
 async fn packs(
     sites: &Sites,
     seal: &Seal,
@@ -199,15 +201,15 @@ async fn packs(
     Ok(unneeded)
 }
 
-/// What is needed no more, and since when.
+/// Returns the objects that are marked for expiry, and since when.
 ///
 /// # Errors
-/// It is not known.
+/// The marks cannot be read.
 pub async fn marked(sites: &Sites, seal: &Seal) -> Result<BTreeMap<String, WallMillis>, Error> {
     Ok(marks(sites, seal).await?.1)
 }
 
-/// The names of all objects with marks, and the marks of the newest.
+/// Returns the names of all objects with marks, and the marks in the newest.
 async fn marks(
     sites: &Sites,
     seal: &Seal,
@@ -217,7 +219,7 @@ async fn marks(
     let Some(newest) = names.last() else { return Ok((names, BTreeMap::new())) };
     let marks = match sites.open_sealed(seal, newest, MARKS_BYTES_MAX).await {
         Ok(text) => text.and_then(|text| serde_json::from_slice(&text).ok()),
-        // Without them everything is marked anew, and stays for a day more.
+        // Without the marks everything is marked again, and stays one more day.
         Err(Error::Damaged { .. }) => None,
         Err(error) => return Err(error),
     };
@@ -233,7 +235,7 @@ pub(crate) mod tests {
 
     const DAY: u64 = 24 * 3600 * 1000;
 
-    /// A backup of one pack, and the log until the next day.
+    /// Creates a backup of one pack, and the WAL until the next day.
     pub(crate) async fn one_day(sites: &Sites, seal: &Seal, day: u64) -> String {
         let id = format!("2026010{day}T000000Z-0001");
         let pack = format!("{id}-000000");
@@ -279,7 +281,7 @@ pub(crate) mod tests {
         for day in 1..=4 {
             one_day(&sites, &seal, day).await;
         }
-        // What a backup that is under way has written.
+        // A pack of a running backup.
         sites.create("pack/20260105T000000Z-0001-000000", "new".into()).await.unwrap();
         let rules = Rules { window_ms: DAY * 3 / 2, ..Rules::default() };
         let at = |days: u64| WallMillis(days * DAY + 10);

@@ -1,4 +1,4 @@
-//! What one site lacks is copied from another.
+//! Compares repositories and copies missing or damaged objects between them.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::Error;
 use crate::log::{Piece, SLICE_BYTES};
 use crate::mutant::{Mutant, without};
 
-/// What is in this folder refers to other objects, so that a site gets it after them.
+/// The folder that is copied last, because its manifests refer to other objects.
 const LAST: &str = "backup";
 
 /// The greatest length of each object, and the repositories that have that length.
@@ -23,7 +23,7 @@ impl Sites {
     /// not delete keeps the small ones forever.
     fn has_replacement(&self, all: &Listing, name: &str, at: usize) -> bool {
         let Some(piece) = Piece::parse(self.short(name)) else { return false };
-        // Names sort by position, and no object crosses a slice boundary.
+        // Names sort by LSN, and no object crosses a slice boundary.
         let from = Lsn(piece.from.0 - piece.from.0 % SLICE_BYTES);
         let first = self.full(&Piece { from, to: from, ..piece.clone() }.name());
         let candidates = all
@@ -36,22 +36,24 @@ impl Sites {
         })
     }
 
-    /// Whether a site may lack more than is remembered. [`Sites::compare`] finds out.
+    /// Checks whether a repository may lack more objects than are recorded. [`Sites::compare`]
+    /// finds them.
     pub fn may_differ(&self) -> bool {
         self.sites.iter().any(|site| site.lacking_count().1)
     }
 
-    /// Another process has written, and what a site has missed of that may be forgotten.
+    /// Records that the repositories may differ: another process has written, and may have
+    /// forgotten the writes that one of them missed.
     pub fn doubt(&self) {
         self.sites.iter().for_each(Site::doubt);
     }
 
-    /// Compares what the sites have, and remembers what each lacks, for [`Sites::catch_up`]. Only names for which
-    /// `wanted` is true: what one site has kept although it was removed must not come back. Names without `/` are
-    /// each site's own.
+    /// Compares the repositories, and records the objects that each lacks for [`Sites::catch_up`].
+    /// Only names that `wanted` accepts count, so that a deleted object which one repository has
+    /// kept does not come back. Names without `/` belong to each repository alone.
     ///
     /// # Errors
-    /// A site does not say what it has.
+    /// A repository cannot be listed.
     pub async fn compare(&self, wanted: impl Fn(&str) -> bool) -> Result<(), Error> {
         self.sites.iter().for_each(Site::is_compared);
         if self.sites.len() < 2 {
@@ -61,7 +63,6 @@ impl Sites {
         folders.sort_by_key(|folder| folder == LAST);
         for folder in folders {
             let folder = &self.full(&folder);
-            // The longest length of each, and which sites have that.
             let mut all = Listing::new();
             let lists = join_all(self.sites.iter().map(|site| site.list(folder, ""))).await;
             for (at, list) in lists.into_iter().enumerate() {
@@ -92,11 +93,12 @@ impl Sites {
         Ok(())
     }
 
-    /// Copies what sites are known to lack from those that have it, and returns how many objects that were. To be
-    /// called every now and then, since a site that was away is not told by itself.
+    /// Copies the objects that repositories are known to lack from those that have them, and
+    /// returns their number. Call it periodically: nothing else updates a repository that was
+    /// unreachable.
     ///
     /// # Errors
-    /// A site refuses what it lacks. The others have got theirs.
+    /// A repository rejects a copy. The others have received theirs.
     pub async fn catch_up(&self) -> Result<usize, Error> {
         self.catch_up_with(|_, _| true).await
     }
@@ -120,19 +122,20 @@ impl Sites {
             let mut lacking = site.lacking();
             lacking.sort_by_key(|(name, _)| name.rsplit('/').nth(1) == Some(LAST));
             if lacking.is_empty() && site.is_late() {
-                // Whoever is in a hurry does not ask it before it has answered somebody.
+                // Probe the repository: quorum-only callers skip it until it has responded again.
                 drop(site.get(&self.full(owner::NAME), None).await);
             }
             for (name, damaged) in lacking {
                 match self.copy(at, &name, damaged, &is_intact).await {
                     Ok(done) => copied += usize::from(done),
-                    // A piece of the log that was sent twice is sealed twice. Nothing mends that.
+                    // A WAL chunk that was uploaded twice was encrypted twice, so the copies differ
+                    // for good.
                     Err(error @ Error::Taken { .. }) => {
                         site.lacks_no_more(&name);
                         failed = Some(error);
                     }
                     Err(error) => {
-                        // What else is wrong with one is wrong with all of them.
+                        // Any other error would affect the remaining objects too.
                         failed = Some(error);
                         break;
                     }

@@ -1,15 +1,11 @@
-//! The object `id`: which cluster owns a repository, and which repository it is.
+//! Repository ownership and identity, as recorded in the object `id`.
 //!
-//! A cloned machine, or a cluster that was restored beside the original, has the same configuration. Its backups must not get
-//! mixed with those of the original, so `id` is checked before anything is written.
+//! A cloned machine, or a cluster that was restored beside the original, has the same
+//! configuration. Its backups must not get mixed with those of the original, so `id` is checked
+//! before anything is written.
 //!
-//! The owner changes when a standby cluster is promoted. Each change has a number, and the highest counts: a repository that
-//! was unreachable meanwhile names an earlier owner.
-//!
-//! ```text
-//!   admission  the checks before a write: identity, owner and keys
-//!   key_sync   reads and maintains the objects under `key/`
-//! ```
+//! The owner changes when a standby cluster is promoted. Each change has a number, and the highest
+//! counts: a repository that was unreachable meanwhile names an earlier owner.
 
 mod admission;
 mod key_sync;
@@ -29,19 +25,20 @@ use crate::member_state::{Identities, Identity};
 use crate::mutant::{Mutant, without};
 use crate::{Error, Keys};
 
-/// The object that says it, at each site.
+/// The name of the identity object in each repository.
 pub(super) const NAME: &str = "id";
-/// So many timelines are left to the owner before, which may go on counting until it knows better.
+/// Number of timeline IDs reserved for the previous owner, which may keep creating timelines until
+/// it learns of the change.
 const LEFT: u32 = 8;
 
-/// Whose backups these are.
+/// The cluster and control plane that own a repository.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owner {
     /// The name of the cluster.
     pub cluster: String,
     /// PostgreSQL's system identifier, in decimal.
     pub system: String,
-    /// What tells this control plane from all others.
+    /// The unique name of the control plane.
     pub control_plane: String,
 }
 
@@ -52,7 +49,8 @@ struct Id {
     owner: Owner,
     /// Random for each repository: two addresses with one number are the same repository.
     site: String,
-    /// The number of the last change of its owner. It grows, and is the first timeline that the new one may use.
+    /// The number of the last ownership change. It increases, and is the first timeline that the
+    /// new owner may use.
     #[serde(default, skip_serializing_if = "is_zero")]
     turn: u64,
     /// When an operator accepted this repository in place of another, in Unix milliseconds.
@@ -93,7 +91,7 @@ impl Id {
         [self.ownership(), own].concat()
     }
 
-    /// The object, signed if there are keys.
+    /// Serializes the object, signed if there are keys.
     fn text(&self, keys: Option<&Keys>) -> Bytes {
         let signature = keys.map(|keys| keys.sign(NAME, &self.signed_content()));
         let signed = Self { signature, ..self.clone() };
@@ -152,7 +150,8 @@ fn deposed(owner: &Owner, id: &Id) -> Option<Error> {
 }
 
 impl Sites {
-    /// The same repositories, whose control objects `keys` authenticate and whose identities must match `known`.
+    /// Returns a view whose control objects `keys` authenticate and whose identities must match
+    /// `known`.
     pub(crate) fn authenticated(&self, keys: &Keys, known: Identities) -> Self {
         let claim = Claim::new(None, &self.base, Some(keys.clone()), known);
         Self { claim: Some(claim.into()), ..self.clone() }
@@ -173,13 +172,13 @@ impl Sites {
         self.claim.as_ref().map(|claim| claim.admissions().known.clone()).unwrap_or_default()
     }
 
-    /// The same repositories, for their owner to write to. One that nobody owns, at a location where none is known, becomes
-    /// the owner's. One that is unreachable is checked before the first write to it.
+    /// Returns a view through which `owner` writes. An unowned repository, at a location where none
+    /// is known, becomes the owner's. An unreachable one is checked before the first write to it.
     ///
     /// # Errors
-    /// A repository belongs to somebody else, two addresses are one repository, or too few are usable.
+    /// A repository has another owner, two addresses are one repository, or too few are usable.
     pub async fn claim(&self, owner: Owner) -> Result<Self, Error> {
-        // A repository that does not answer is asked by `admit` as well, which says why.
+        // `admit` also contacts an unreachable repository, and reports the error.
         let newest = self.newest().await.ok().flatten();
         if let Some(deposed) = newest.as_ref().and_then(|id| deposed(&owner, id)) {
             return Err(deposed);
@@ -189,7 +188,7 @@ impl Sites {
         claim.turn.store(turn, Ordering::Relaxed);
         let claimed = Self { claim: Some(claim.into()), ..self.clone() };
         let (mut admitted, mut failed) = (0, None);
-        // One after the other: two that are one repository are noticed by the second.
+        // Sequential, so that the second of two addresses of one repository detects the duplicate.
         for (at, site) in self.sites.iter().enumerate() {
             let answer = match self.leaves(site, self.needed) {
                 Some(trouble) => Err(trouble),
@@ -211,37 +210,39 @@ impl Sites {
         }
     }
 
-    /// Makes `owner` the owner of a place that is another's: one that has given it up, or is gone for good. Sites that are
-    /// away learn of it when they are back. `newest` is the timeline that it goes on from: see [`Sites::first_timeline`].
+    /// Transfers ownership to `owner` from a control plane that has released it or is lost for
+    /// good. Unreachable repositories are updated when they return. `newest` is the timeline that
+    /// the new owner continues from: see [`Sites::first_timeline`].
     ///
     /// # Errors
-    /// Too few sites take it.
+    /// Too few repositories accept the change.
     pub async fn take_over(&self, owner: Owner, newest: u32) -> Result<Self, Error> {
         self.change(owner, self.free_timeline(newest).await?.into()).await
     }
 
-    /// The first timeline behind `newest` that is not left to the owner of now.
+    /// Returns the first timeline after `newest` that is not reserved for the current owner.
     ///
     /// # Errors
-    /// No site answers.
+    /// No repository responds.
     pub async fn free_timeline(&self, newest: u32) -> Result<u32, Error> {
         Ok(self.first_timeline().await?.max(newest).saturating_add(LEFT))
     }
 
-    /// Makes it a place that nobody writes to until somebody takes it over.
+    /// Releases ownership. No control plane can write until one takes the repositories over.
     ///
     /// # Errors
-    /// Too few sites take it.
+    /// Too few repositories accept the change.
     pub async fn give_up(&self, owner: Owner) -> Result<(), Error> {
         let turn = self.last_change().await? + 1;
         self.change(Owner { control_plane: String::new(), ..owner }, turn).await.map(drop)
     }
 
-    /// The first timeline that its owner may use. One that was taken for lost may go on where the same log ends: a
-    /// timeline with the same number and the same beginning could not be told from its own.
+    /// Returns the first timeline that the owner may use. A previous owner that was presumed lost
+    /// may continue from the same WAL end, and its timeline with the same ID and switch point would
+    /// be indistinguishable.
     ///
     /// # Errors
-    /// No site answers.
+    /// No repository responds.
     pub async fn first_timeline(&self) -> Result<u32, Error> {
         Ok(u32::try_from(self.last_change().await?).unwrap_or(u32::MAX))
     }
@@ -275,28 +276,28 @@ impl Sites {
         }
     }
 
-    /// Whose place it is, as far as the sites that answer know; `None` if it is nobody's yet.
+    /// Returns the owner according to the reachable repositories; `None` if there is none yet.
     ///
     /// # Errors
-    /// No site answers.
+    /// No repository responds.
     pub async fn owner(&self) -> Result<Option<Owner>, Error> {
         Ok(self.newest().await?.map(|id| id.owner))
     }
 
-    /// Makes sure that the place is still its owner's, for whoever writes there for long.
+    /// Checks that the owner has not changed. Long-running writers call it periodically.
     ///
     /// # Errors
-    /// It is another's now.
+    /// The repositories have another owner now.
     pub async fn confirm(&self) -> Result<(), Error> {
         let claim = self.claim.as_ref().filter(|_| !without(Mutant::OwnerNotConfirmed));
         let Some(claim) = claim else { return Ok(()) };
         let Some(owner) = &claim.owner else { return Ok(()) };
         match self.newest().await {
-            // An earlier turn is from a repository that has missed the change to this owner.
+            // A lower change number is from a repository that has missed the change to this owner.
             Ok(Some(id)) if id.owner != *owner && id.turn >= claim.turn.load(Ordering::Relaxed) => {
                 Err(deposed(owner, &id).unwrap_or_else(|| Error::Refused(foreign(&id))))
             }
-            // Whoever cannot be asked is no reason to stop.
+            // Unreachable repositories are no reason to stop.
             _ => Ok(()),
         }
     }
@@ -344,8 +345,8 @@ impl Sites {
         Ok(self.ids().await?.iter().map(|id| unsigned_digest(NAME, &id.ownership())).collect())
     }
 
-    /// Fails if another control plane owns the repositories. For a process without keys, which cannot authenticate `id` and so
-    /// must not take it for the news of a promotion.
+    /// Fails if another control plane owns the repositories. It is meant for a process without
+    /// keys, which cannot authenticate `id` and so must not treat it as proof of a promotion.
     pub(crate) async fn refuse_foreign(&self, owner: &Owner) -> Result<(), Error> {
         match self.newest().await {
             Ok(Some(id)) if id.owner != *owner => Err(Error::Refused(foreign(&id))),
@@ -359,7 +360,7 @@ fn unparsable() -> Trouble {
     Trouble::new(Cause::Foreign, why)
 }
 
-/// Why a place is not to be written to.
+/// Builds the message for a repository that has another owner.
 fn foreign(id: &Id) -> String {
     let Owner { cluster, system, control_plane } = &id.owner;
     match control_plane.as_str() {

@@ -1,4 +1,4 @@
-//! Addresses single repositories, and tracks outages and damage per repository.
+//! Selects single repositories, and tracks outages and damage per repository.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -9,7 +9,7 @@ use super::site::Site;
 use super::{Place, Sites, Tries};
 use crate::Error;
 
-/// What this process has observed of one repository, beyond its last error.
+/// This process's observations of one repository, beyond its last error.
 #[derive(Debug, Default)]
 pub(super) struct Observed(Mutex<Observations>);
 
@@ -28,8 +28,8 @@ impl Observed {
 }
 
 impl Sites {
-    /// The repositories' names for people, in configuration order: the address, with the endpoint
-    /// if two repositories have the same address.
+    /// The repositories' display names, in configuration order: the address, with the endpoint if
+    /// two repositories have the same address.
     pub fn names(&self) -> Vec<String> {
         let name = |site: &Site| {
             let same = self.sites.iter().filter(|other| other.address() == site.address());
@@ -74,8 +74,8 @@ impl Sites {
         Ok(Self { read_only: true, ..one })
     }
 
-    /// The same prefix and keys on the repositories of `all`, for a caller that has opened only the
-    /// reachable ones.
+    /// Returns a view with this prefix and these keys on the repositories of `all`, for a caller
+    /// that has opened only the reachable ones.
     ///
     /// # Errors
     /// Their settings are invalid.

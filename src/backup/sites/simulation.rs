@@ -1,5 +1,5 @@
-//! Two sites that come and go, from a seed: whose they are, and that each gets what it has missed. Sites are the product's,
-//! on real files.
+//! Seeded simulation of two repositories with outages. It checks ownership, and that each receives
+//! the objects it has missed. It runs the real repository code on real files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -18,7 +18,7 @@ const STEPS: usize = 60;
 struct World {
     dir: tempfile::TempDir,
     draw: StdRng,
-    /// The site that is away. One is always there.
+    /// The unreachable repository. One is always reachable.
     away: Option<usize>,
 }
 
@@ -32,7 +32,7 @@ fn must(holds: bool, otherwise: &str) -> Result<(), String> {
 
 impl World {
     fn new(seed: u64) -> Self {
-        // Sites sync what they get, which is most of the time on a disk.
+        // Repositories fsync every write, which would dominate the run time on a disk.
         let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let world = Self { dir, draw: StdRng::seed_from_u64(seed), away: None };
         (0..2).for_each(|site| fs::create_dir(world.site(site)).unwrap());
@@ -43,7 +43,7 @@ impl World {
         self.dir.path().join(site.to_string())
     }
 
-    /// As a new process has them.
+    /// Opens the repositories as a new process would.
     fn sites(&self) -> Sites {
         let place = |n| Place { address: self.site(n).display().to_string(), ..Place::default() };
         Sites::open(&[0, 1].map(place), 1).unwrap()
@@ -61,7 +61,7 @@ impl World {
         if let Some(site) = away {
             fs::rename(self.site(site), &gone).unwrap();
         }
-        // Longer than a site is left alone.
+        // Longer than the backoff of a failed repository.
         tokio::time::advance(Duration::from_secs(100)).await;
     }
 
@@ -70,8 +70,8 @@ impl World {
         self.set_away(away).await;
     }
 
-    /// Control planes take the place from each other. Wherever a site is heard that knows of the last change, its owner
-    /// writes, and nobody else begins to or goes on.
+    /// Control planes take ownership from each other. Whenever a reachable repository knows of the
+    /// last change, its owner can write, and no other control plane starts or continues to.
     async fn ownership(&mut self) -> Result<(), String> {
         let owner = |n: usize| Owner {
             cluster: "main".to_owned(),
@@ -102,8 +102,8 @@ impl World {
         Ok(())
     }
 
-    /// Objects are written, damaged and removed. None is ever called missing, and in the end each site has all of them
-    /// whole, and none that it had removed.
+    /// Objects are written, damaged and removed. None is ever reported as missing. In the end each
+    /// repository has all of them intact, and none that it had removed.
     async fn healing(&mut self) -> Result<(), String> {
         let (seal, mut sites, mut has_forgotten) = (Seal::new(&[7; 32]), self.sites(), false);
         let (mut live, mut removed) = (BTreeMap::<String, Vec<u8>>::new(), Vec::new());
@@ -120,7 +120,8 @@ impl World {
                     must(!matches!(sites.read(&name).await, Ok(None)), "it is called missing")?;
                 }
                 (12..15, Some(name)) => {
-                    // It is an error that the site which is away still has it.
+                    // The removal returns an error if the unreachable repository still has the
+                    // object.
                     drop(sites.remove(std::slice::from_ref(&name)).await);
                     removed.extend(self.there().map(|site| self.site(site).join(&name)));
                     live.remove(&name);

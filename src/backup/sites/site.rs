@@ -1,4 +1,4 @@
-//! One site: each request to it with a deadline, and what is known of it.
+//! One backup repository: requests with timeouts, its health, and the objects that it lacks.
 
 mod deletion;
 mod read_back;
@@ -27,59 +27,61 @@ use deletion::DeletionState;
 use read_back::ReadBack;
 use requests::{RequestCounters, RequestKind};
 
-/// How long a store may take to answer, beside the time for the content.
+/// Timeout for a store's response, not counting the transfer of the content.
 const ANSWER: Duration = Duration::from_secs(10);
-/// How long a request of many steps may take, each of which has its own limit.
+/// Total timeout for a request of many steps, each of which has its own timeout.
 const WHOLE: Duration = Duration::from_secs(600);
-/// The slowest transfer that is waited for, in bytes a second.
+/// Slowest transfer rate that does not time out, in bytes per second.
 const RATE_MIN: u64 = 128 * 1024;
-/// After so many failures in a row a site is left alone for a while, if others suffice.
+/// Number of consecutive failures after which a repository is avoided for a while, if the others
+/// suffice.
 const FAILURES_MAX: u32 = 3;
-/// The longest such while.
+/// Maximum time for which a failing repository is avoided.
 const REST_MAX: Duration = Duration::from_secs(60);
-/// Most names that are remembered as lacking. What is beyond is found by comparing.
+/// Maximum number of missing objects that are tracked. A comparison finds the rest.
 const LACKING_MAX: usize = 10_000;
 
-/// How long a transfer of so many bytes may take.
+/// The timeout for a transfer of this size.
 fn limit(bytes: u64) -> Duration {
     ANSWER + Duration::from_secs(bytes / RATE_MIN)
 }
 
-/// How a site has done lately.
+/// The recent failures of a repository.
 #[derive(Debug, Default)]
 struct Record {
-    /// Failures in a row.
+    /// Number of consecutive failures.
     failures: u32,
-    /// Until when it is left alone.
+    /// The repository is avoided until this time.
     rests: Option<Instant>,
-    /// Why it failed last, until it works again.
+    /// The last error, until a request succeeds.
     why: Option<String>,
-    /// Somebody has waited for it in vain, and it has not answered since.
+    /// A request has timed out or was abandoned, and the repository has not responded since.
     late: bool,
 }
 
-/// What a site is known to lack.
+/// The objects that a repository is known to lack.
 #[derive(Debug, Default)]
 struct Lacking {
-    /// By name: true where it has another content than it should.
+    /// By name: true if the object exists but is damaged.
     names: BTreeMap<String, bool>,
-    /// There may be more: it was too much to remember, or others have written while the site was away.
+    /// More may be missing: there were too many to track, or other processes wrote while the
+    /// repository was unreachable.
     more: bool,
 }
 
-/// One site.
+/// One backup repository.
 #[derive(Debug)]
 pub(crate) struct Site {
     place: Place,
     target: Target,
     store: Mutex<Option<Arc<Store>>>,
-    /// Device and inode of a directory when it was seen last.
+    /// Device and inode of a directory repository at the last check.
     root: Mutex<Option<(u64, u64)>>,
-    /// It refuses to write what is there already.
+    /// Whether the store supports conditional writes, which fail if the object exists.
     conditions: AtomicBool,
     record: Mutex<Record>,
     lacking: Mutex<Lacking>,
-    /// Counts what it has said.
+    /// Number of responses received.
     answers: AtomicU64,
     requests: Arc<RequestCounters>,
     deletion: Mutex<DeletionState>,
@@ -110,43 +112,42 @@ impl Site {
         }
     }
 
-    /// Its address, as the operator wrote it.
+    /// The configured address.
     pub fn address(&self) -> &str {
         &self.place.address
     }
 
-    /// Its settings.
     pub fn place(&self) -> &Place {
         &self.place
     }
 
-    /// True while it is left alone, since it failed several times.
+    /// Checks whether the repository is avoided after repeated failures.
     pub fn rests(&self) -> bool {
         lock(&self.record).rests.is_some_and(|until| Instant::now() < until)
     }
 
-    /// True from when somebody has waited for it in vain until it answers again.
+    /// True from a timed-out or abandoned request until the repository responds again.
     pub fn is_late(&self) -> bool {
         lock(&self.record).late
     }
 
-    /// A number that grows for as long as it answers.
+    /// A counter that increases as long as the repository responds.
     pub fn answers(&self) -> u64 {
         self.answers.load(Ordering::Relaxed)
     }
 
-    /// Somebody has gone on without its answer.
+    /// Records that a caller has continued without this repository's response.
     pub fn was_left(&self) {
         lock(&self.record).late = true;
     }
 
-    /// Why it does not work, if it does not.
+    /// The current failure, if any.
     pub fn why(&self) -> Option<String> {
         let why = lock(&self.record).why.clone();
         why.or_else(|| self.read_back_failure())
     }
 
-    /// Remembers that it lacks an object, or has another content by this name.
+    /// Records that an object is missing or damaged here.
     pub fn lacks(&self, name: &str, damaged: bool) {
         let mut lacking = lock(&self.lacking);
         if lacking.names.len() < LACKING_MAX || lacking.names.contains_key(name) {
@@ -156,38 +157,38 @@ impl Site {
         }
     }
 
-    /// It has the object now, or does not need it any more.
+    /// Records that the repository has the object now, or no longer needs it.
     pub fn lacks_no_more(&self, name: &str) {
         lock(&self.lacking).names.remove(name);
     }
 
-    /// Whether it is known to lack this object.
+    /// Checks whether the repository is known to lack this object.
     pub fn is_without(&self, name: &str) -> bool {
         lock(&self.lacking).names.contains_key(name)
     }
 
-    /// It may lack more than is known.
+    /// Records that the repository may lack more objects than are tracked.
     pub fn doubt(&self) {
         lock(&self.lacking).more = true;
     }
 
-    /// What it lacks, with true where the content is another one.
+    /// The objects that the repository lacks, with true for those that exist but are damaged.
     pub fn lacking(&self) -> Vec<(String, bool)> {
         lock(&self.lacking).names.iter().map(|(name, damaged)| (name.clone(), *damaged)).collect()
     }
 
-    /// How many objects it is known to lack, and whether there are more.
+    /// The number of objects known to be missing, and whether there may be more.
     pub fn lacking_count(&self) -> (usize, bool) {
         let lacking = lock(&self.lacking);
         (lacking.names.len(), lacking.more)
     }
 
-    /// What was too much to remember is found again by the comparison that begins now.
+    /// Records the start of a comparison, which finds the missing objects that were not tracked.
     pub fn is_compared(&self) {
         lock(&self.lacking).more = false;
     }
 
-    /// The store, opened where it is not yet.
+    /// Returns the store client, and opens it on first use.
     async fn store(&self) -> Result<Arc<Store>, Trouble> {
         if let Kind::Directory(path) = &self.target.kind {
             let silent = |_| Trouble::new(Cause::Silent, "the directory does not answer");
@@ -203,8 +204,8 @@ impl Site {
         Ok(store)
     }
 
-    /// Looks whether a directory is still the one that it was. Where its disk has been unmounted there is an empty
-    /// one, or none, and writing there would fill the disk below.
+    /// Checks that a directory is still the same one. If its disk was unmounted, the path is empty
+    /// or missing, and writing there would fill the underlying disk.
     async fn see(&self, path: &Path) -> Result<(), Trouble> {
         let found = tokio::fs::metadata(path).await.map_err(|error| {
             let why = format!("the directory cannot be used: {error}. Make it, or mount its disk");
@@ -267,7 +268,7 @@ impl Site {
         }
     }
 
-    /// Keeps how it has done.
+    /// Updates the repository's health with the outcome of a request.
     fn judge(&self, trouble: Option<&Trouble>) {
         let mut record = lock(&self.record);
         let weight = match trouble.map(|trouble| trouble.cause) {
@@ -311,7 +312,7 @@ impl Site {
                 self.checksums.store(!checksum, Ordering::Relaxed);
                 answer = other;
             } else if other.as_ref().is_err_and(|trouble| trouble.cause == Cause::Unsupported) {
-                // The store may know neither checksums nor conditions.
+                // The store may support neither checksums nor conditional writes.
                 answer = other;
             }
         }
@@ -349,7 +350,7 @@ impl Site {
         }
         match self.get(name, None).await? {
             Some(there) if there == content => Ok(()),
-            // The rest of a write that ended too early.
+            // A truncated copy is left from an interrupted write.
             Some(there) if content.starts_with(&there) => {
                 self.put(name, content, PutMode::Overwrite).await
             }
@@ -361,7 +362,8 @@ impl Site {
         }
     }
 
-    /// An object, or some bytes of it, fewer where it ends earlier; `None` if the site says that it has none.
+    /// Reads an object or a range of it, with fewer bytes if it ends earlier; `None` if the
+    /// repository reports it as missing.
     pub async fn get(
         &self,
         name: &str,
@@ -387,12 +389,12 @@ impl Site {
         }
     }
 
-    /// All objects below a prefix whose names come after `after`.
+    /// Lists the objects below a prefix whose names sort after `after`.
     pub async fn list(&self, prefix: &str, after: &str) -> Result<Vec<Object>, Trouble> {
         self.fold(prefix, after, &Vec::push).await
     }
 
-    /// What `add` makes of them, in whatever order they come.
+    /// Like `list`, but folds the objects with `add`, in any order.
     pub async fn fold<T: Default>(
         &self,
         prefix: &str,
@@ -410,7 +412,7 @@ impl Site {
             while let Some(object) = within(ANSWER * 3, found.next()).await?.transpose()? {
                 let object = Object { name: object.location.to_string(), bytes: object.size };
                 self.answers.fetch_add(1, Ordering::Relaxed);
-                // Not all stores know where a list is to begin.
+                // Not all stores support a start offset for listings.
                 if object.name.as_str() > after {
                     add(&mut all, object);
                 }
@@ -420,7 +422,7 @@ impl Site {
         self.ask(WHOLE, list).await
     }
 
-    /// The names of what is directly below a prefix and has something below it.
+    /// Lists the folders directly below a prefix.
     pub async fn folders(&self, prefix: &str) -> Result<Vec<String>, Trouble> {
         let list = |store: Arc<Store>| async move {
             store.count(RequestKind::List, 1);
@@ -432,7 +434,7 @@ impl Site {
     }
 }
 
-/// One step of a request.
+/// Runs one step of a request with a timeout.
 async fn within<T>(limit: Duration, step: impl Future<Output = T>) -> object_store::Result<T> {
     timeout(limit, step)
         .await

@@ -32,7 +32,7 @@ use super::trouble::{Cause, judge, root_cause};
 use http::{ClientSettings, Connector};
 use secret_file::StaticCredentials;
 
-/// The settings of a repository do not lead to a client.
+/// A client cannot be built from a repository's settings.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum OpenError {
     #[error("`{option} = \"{}\"` cannot be read: {error}", path.display())]
@@ -65,12 +65,12 @@ pub(super) enum OpenError {
     Settings(#[from] object_store::Error),
 }
 
-/// An open repository.
+/// The client of one repository's object store or directory.
 #[derive(Debug)]
 pub(super) struct Store {
     /// Reads and listings go here directly.
     pub objects: Arc<dyn ObjectStore>,
-    /// The same S3 bucket, for stores that reject the checksum header.
+    /// A client of the same S3 bucket, for stores that reject the checksum header.
     without_checksum: Option<Arc<dyn ObjectStore>>,
     /// Set for a directory, with its canonical path.
     directory: Option<(Arc<LocalFileSystem>, PathBuf)>,

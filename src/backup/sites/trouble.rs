@@ -8,24 +8,24 @@ use object_store::Error as Said;
 use super::store::http::ResponseError;
 use super::store::temporary::CredentialsError;
 
-/// What follows from a refusal.
+/// The class of a store error, which decides how the caller reacts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cause {
-    /// The store says that it has no such object.
+    /// The store reports that the object does not exist.
     Missing,
-    /// It is there, and ends before the bytes that were asked for.
+    /// The object ends before the requested range.
     Short,
-    /// Something has this name.
+    /// An object with this name exists.
     Exists,
-    /// The store knows no such request.
+    /// The store does not support the request.
     Unsupported,
-    /// It may work in a moment.
+    /// A retry may succeed.
     Soon,
-    /// There was no answer in time.
+    /// The request timed out.
     Silent,
-    /// It works once somebody has changed something, here or there.
+    /// The request fails until an operator changes the settings or the store.
     Lasting,
-    /// The place is somebody else's.
+    /// The repository has another owner.
     Foreign,
 }
 
@@ -38,11 +38,11 @@ pub(crate) enum Refusal {
     BadRequest,
 }
 
-/// A refusal.
+/// A classified store error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Trouble {
     pub cause: Cause,
-    /// For people, with what to do where that is known.
+    /// The message for the operator, with a hint if one is known.
     pub why: String,
     pub refusal: Option<Refusal>,
 }
@@ -66,12 +66,12 @@ pub(super) fn root_cause<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error
     causes(error).last().unwrap_or(error)
 }
 
-/// The text between two marks.
+/// The text between two delimiters.
 pub(super) fn between<'a>(text: &'a str, from: &str, to: &str) -> Option<&'a str> {
     text.split_once(from)?.1.split_once(to).map(|(found, _)| found)
 }
 
-/// What it means that a store, or the library for it, said this.
+/// Classifies an error of a store or of the `object_store` library.
 pub(super) fn judge(said: &Said) -> Trouble {
     match said {
         Said::NotImplemented { .. } | Said::NotSupported { .. } => {
@@ -98,7 +98,7 @@ pub(super) fn judge(said: &Said) -> Trouble {
         return Trouble::new(Cause::Lasting, why).with(Refusal::Denied(error.kind().to_string()));
     }
     let text = said.to_string();
-    // Only HTTP has a status. Directories answer with an error of the system.
+    // Only HTTP has a status. Directories fail with an OS error.
     if !text.contains("Server returned ") {
         return match said {
             Said::NotFound { .. } => Trouble::new(Cause::Missing, "it is not there"),
@@ -108,7 +108,7 @@ pub(super) fn judge(said: &Said) -> Trouble {
     }
     let trouble = answered(&text);
     match said {
-        // Google, and imitations of S3, say this by the status alone.
+        // Google and S3-compatible stores report this by the status alone.
         Said::AlreadyExists { .. } | Said::Precondition { .. } if trouble.cause == Cause::Soon => {
             Trouble { cause: Cause::Exists, ..trouble }
         }
@@ -116,7 +116,7 @@ pub(super) fn judge(said: &Said) -> Trouble {
     }
 }
 
-/// No answer came: what the deepest cause was.
+/// Classifies an error without a response by its root cause.
 fn on_the_way(said: &Said) -> Trouble {
     let deepest = root_cause(said).to_string();
     if causes(said).any(|error| error.to_string().starts_with("tunnel error")) {
@@ -144,7 +144,8 @@ fn on_the_way(said: &Said) -> Trouble {
     Trouble::new(Cause::Soon, format!("{deepest}{mend}"))
 }
 
-/// A store answered with an error. All of them put a code into XML; what it means is the same for all.
+/// Classifies an error response. All stores put an error code into XML, and the codes mean the same
+/// in all of them.
 fn answered(text: &str) -> Trouble {
     let status = between(text, "status code: ", ":").unwrap_or("an error");
     let code = between(text, "<Code>", "</Code>").unwrap_or_default();
@@ -227,7 +228,7 @@ fn answered(text: &str) -> Trouble {
             lasting(&format!("the bucket is in another region{}", region.unwrap_or_default()))
         }
         _ if status.starts_with("401") => lasting("the store does not accept the credentials"),
-        // Whatever answers there, it does not say that this object is missing.
+        // A 404 without a known error code does not prove that the object is missing.
         _ if status.starts_with("404") => Trouble::new(
             Cause::Soon,
             format!(

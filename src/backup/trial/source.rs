@@ -1,4 +1,4 @@
-//! Checks the repositories whose turn it is, and picks the one that a test restore reads.
+//! Checks the selected repositories before a test restore, and picks the one to restore from.
 
 use std::collections::BTreeSet;
 
@@ -9,14 +9,13 @@ use crate::check::{self, Options, Report};
 use crate::keep::Place;
 use crate::log::Reach;
 
-/// Which repositories a test restore reads.
+/// Selects the repositories that a test restore reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Selection {
     /// The one that was read longest ago, and all that are not verified.
     InTurn,
-    /// The one with this index.
+    /// The repository with this index.
     One(usize),
-    /// All of them.
     All,
 }
 
@@ -29,7 +28,7 @@ pub struct Source {
     pub complete: Vec<String>,
     /// Why the backup cannot be restored to the end of the WAL from any repository.
     pub damage: Option<String>,
-    /// The details.
+    /// The full report of the check.
     pub report: Report,
 }
 

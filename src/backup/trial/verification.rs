@@ -1,4 +1,4 @@
-//! What test restores and repository checks have proven, for each repository.
+//! Verification status of each repository, derived from test restores and repository checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -30,7 +30,7 @@ pub struct Verification {
 }
 
 impl Verification {
-    /// Reads the records. A damaged one proves nothing and is left out.
+    /// Reads the records. Damaged records are skipped.
     ///
     /// # Errors
     /// No repository responds.
@@ -77,7 +77,7 @@ impl Verification {
         self.check.as_ref()?.lost_since
     }
 
-    /// The last test restore that proved a repository, unless something has failed since.
+    /// Returns the last test restore that verified a repository, unless something has failed since.
     pub fn verified(&self, repository: &str) -> Option<&Trial> {
         let proves = |trial: &&Trial| match trial.repositories.is_empty() {
             // Earlier versions read the first repository, and did not record that.
@@ -98,7 +98,7 @@ impl Verification {
         reachable.iter().filter(|index| verified(index).is_none()).chain(oldest).copied().collect()
     }
 
-    /// The furthest WAL position that a test restore or a check has seen.
+    /// Returns the highest timeline and LSN that a test restore or a check has seen.
     pub fn wal_end(&self) -> Option<Mark> {
         let checked = self.check.as_ref().and_then(|check| check.wal_end);
         self.trials.iter().map(|trial| trial.until).max().max(checked)
@@ -123,12 +123,12 @@ impl Verification {
         check.broken_backups.contains(&backup.id) || check.lost_wal().any(is_needed)
     }
 
-    /// The backups from which the end of `reach` can be restored, as far as lost objects go.
+    /// Returns the backups that can be restored to the end of the WAL range without a lost object.
     pub fn usable(&self, backups: &[Summary], reach: &Reach) -> Vec<Summary> {
         backups.iter().filter(|backup| !self.is_broken(backup, reach)).cloned().collect()
     }
 
-    /// What follows for the next base backup and the next test restore.
+    /// Decides whether a full base backup is needed and when the next test restore is due.
     pub fn judge(&self, newest: Option<&Summary>, every: Option<Duration>) -> Verdict {
         let mut verdict = judge(&self.trials, newest, every);
         let Some(last) = self.trials.last() else { return verdict };
@@ -144,7 +144,8 @@ impl Verification {
         verdict
     }
 
-    /// Fills in what the status says about verification: it is as old as the oldest repository's.
+    /// Fills in the verification fields of the backup status. The verification time is the oldest
+    /// among the repositories.
     pub fn describe(&self, coverage: &mut Coverage) {
         let trials: Option<Vec<_>> = self.repositories.iter().map(|r| self.verified(r)).collect();
         let trials = trials.unwrap_or_default();
@@ -155,7 +156,8 @@ impl Verification {
         coverage.damaged = self.repositories.iter().filter(is_damaged).cloned().collect();
     }
 
-    /// The alarms that follow from the last check, and from a check that a test restore skipped.
+    /// Returns the alarms from the last repository check, and from a table check that failed to run
+    /// in a test restore.
     pub fn problems(&self, now: WallMillis) -> Vec<String> {
         let mut problems = Vec::new();
         for report in self.repositories.iter().filter_map(|name| self.report_of(name)) {
@@ -235,7 +237,7 @@ mod tests {
             verification.verified("north").is_some() && status(&verification).verified.is_none()
         );
         assert_eq!(due(&verification), 10);
-        // It was unreachable: that must not start one test restore after another.
+        // The second repository was unreachable. That must not trigger back-to-back test restores.
         verification.trials.push(proving(&["north"], 20));
         assert!(status(&verification).verified.is_none() && due(&verification) > 20);
     }

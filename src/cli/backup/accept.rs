@@ -1,4 +1,5 @@
-//! `hactl backup accept-repository`: uses a location that no longer holds the known repository.
+//! `hactl backup accept-repository`: accepts a location that no longer holds the expected
+//! repository.
 
 use clap::Args;
 use quorate_backup::keep;

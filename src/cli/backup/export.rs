@@ -38,16 +38,16 @@ pub(super) struct ExportArgs {
 /// Arguments of `hactl backup export-wal`.
 #[derive(Debug, Args)]
 pub(super) struct ExportWalArgs {
-    /// The directory for the segments. They get its owner
+    /// The directory for the segments. They get the same owner as the directory
     #[arg(value_name = "DIR")]
     directory: PathBuf,
     /// Start where this backup starts. Default: the newest good one
     #[arg(long, value_name = "BACKUP", conflicts_with = "from")]
     backup: Option<String>,
-    /// Start at this position
+    /// Start at this LSN
     #[arg(long, value_name = "LSN")]
     from: Option<Lsn>,
-    /// End with the segment that has this position. Default: the end of the WAL
+    /// End with the segment that contains this LSN. Default: the end of the WAL
     #[arg(long, value_name = "LSN")]
     to: Option<Lsn>,
     /// The timeline to follow. Default: the newest
@@ -184,7 +184,7 @@ fn at(path: &Path) -> impl FnOnce(io::Error) -> Failure {
     move |error| failed(format!("cannot write {}: {error}", path.display()))
 }
 
-/// A file that gets its name only when it is complete.
+/// A temporary file that is renamed to its final name only when it is complete.
 struct Partial {
     file: File,
     temporary: PathBuf,
@@ -208,7 +208,7 @@ impl Partial {
 
 impl Drop for Partial {
     fn drop(&mut self) {
-        // After `finish` there is nothing by that name.
+        // After `finish` the temporary name no longer exists.
         let _ = std::fs::remove_file(&self.temporary);
     }
 }

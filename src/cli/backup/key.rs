@@ -43,7 +43,8 @@ pub(super) async fn rotate(
         member.cluster
     ))?;
     let place = keep::rotate_key(&member, &known.sites).await.map_err(failed)?;
-    // The promise that the old key opens nothing new holds only once every writer has checked again.
+    // The guarantee that the old key decrypts nothing new holds only after every writer has
+    // rechecked the key.
     tokio::time::sleep(place.sites.check_interval() + POLL_MARGIN).await;
     let (key, generation) = (place.keys.number(), place.keys.generation());
     let rotated = Rotated { cluster: member.cluster, key, generation };

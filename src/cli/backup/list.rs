@@ -29,7 +29,7 @@ struct Shown {
     backups: Vec<Summary>,
     /// The recent test restores, newest last.
     trials: Vec<Trial>,
-    /// Why manifests and WAL objects cannot be read.
+    /// Errors for manifests and WAL objects that cannot be read.
     unreadable: Vec<String>,
     repositories: Vec<Repository>,
     /// The last repository check.
@@ -40,19 +40,21 @@ struct Shown {
 #[derive(Debug, Serialize)]
 struct Repository {
     repository: String,
-    /// The last test restore that proved it.
+    /// Time of the last test restore that verified the repository.
     verified_unix_ms: Option<u64>,
 }
 
 impl Known {
-    /// Reads what can be restored. On a node it also notices WAL that was archived and is gone.
+    /// Reads the catalog of what can be restored. On a node it also detects WAL that was archived
+    /// and is now missing.
     pub(crate) async fn catalog(
         &self,
         place: &Place,
         cluster: &str,
         timeline: Option<Timeline>,
     ) -> Result<Catalog, Failure> {
-        // Read first: the repositories are listed later, and so have at least this much.
+        // Read the status files first. The repositories are listed later, so they must have at
+        // least this much WAL.
         let notes = self.node.iter().flat_map(|node| {
             let members = node.members.iter().filter(|member| member.cluster.as_str() == cluster);
             members.filter_map(|member| small_file::read(&node.backup_note(member)).ok().flatten())

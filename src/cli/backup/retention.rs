@@ -1,4 +1,4 @@
-//! `hactl backup retention`, `keep` and `expire`.
+//! `hactl backup retention`, `keep` and `expire`: backup retention commands.
 
 use clap::Args;
 use quorate_backup::daemon;
@@ -17,13 +17,13 @@ use crate::table::{Column, Screen, Text, render};
 /// Chooses among clusters that have had the same name.
 #[derive(Debug, Args)]
 pub(super) struct System {
-    /// The system identifier, where several clusters had this name
+    /// The system identifier, if several clusters have had this name
     #[arg(long, value_name = "NUMBER")]
     system: Option<String>,
 }
 
 impl System {
-    /// Opens the cluster's backups in the repositories that answer, and returns its name too.
+    /// Opens the cluster's backups in the reachable repositories. Also returns the cluster's name.
     pub(super) async fn open(
         &self,
         known: &Known,
@@ -34,7 +34,8 @@ impl System {
         Ok((cluster, place))
     }
 
-    /// Opens them in all repositories: one that is left out could hold a newer decision.
+    /// Opens the cluster's backups in all repositories, because a skipped one could hold a newer
+    /// retention decision.
     async fn open_all(&self, known: &Known, cluster: Option<&str>) -> Result<Place, Failure> {
         let (_, place) = self.open(known, cluster).await?;
         if place.sites.health().len() < known.backup.sites.len() {
@@ -52,7 +53,7 @@ impl System {
 pub(super) struct KeepArgs {
     /// The backup, as `hactl backup list` names it
     backup: String,
-    /// Let retention decide about it again
+    /// Make the backup subject to retention again
     #[arg(long)]
     release: bool,
     #[command(flatten)]

@@ -21,22 +21,22 @@ struct ClusterTimelines {
 pub(super) struct TimelineRow {
     pub(super) timeline: Timeline,
     parent: Option<Timeline>,
-    /// Where it forked from its parent.
+    /// LSN at which the timeline forked from its parent.
     fork_lsn: Option<Lsn>,
     began_unix_ms: Option<u64>,
     pub(super) state: State,
-    /// What a restore along it can reach, newest first.
+    /// Time ranges that can be restored on this timeline, newest first.
     pub(super) restorable: Vec<TimeRange>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum State {
-    /// A restore follows it by default.
+    /// The timeline that a restore follows by default.
     Current,
-    /// All of it leads to the current timeline.
+    /// A timeline whose WAL all leads to the current timeline.
     Ancestor,
-    /// It has commits that the current timeline does not.
+    /// A timeline with commits that the current timeline lacks.
     Abandoned,
 }
 

@@ -49,7 +49,7 @@ pub(super) async fn verify(
     failure.map_or(Ok(()), Err)
 }
 
-/// What was proven, if the restore succeeded.
+/// Describes what was verified, if the restore succeeded.
 fn result(trial: &Trial, is_pass: bool) -> Option<String> {
     let checked: String = trial.checked.iter().map(|what| format!(", {what}")).collect();
     let mut proven = format!("all its files, the WAL to {}{checked}", trial.until.1);

@@ -1,5 +1,6 @@
-//! The checks of a promotion before it takes the repositories over. A refusal here leaves their owner unchanged, so the
-//! other data center can still be promoted with the token.
+//! Preflight checks of a standby cluster's promotion, before it takes ownership of the
+//! repositories. A refusal here leaves their owner unchanged, so the other data center can still be
+//! promoted with the token.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -97,7 +98,7 @@ impl Configuration {
         standalone::detach(data, user, Some(&overrides)).map(drop).map_err(failed)
     }
 
-    /// Makes it the control plane's configuration, or only has the control plane check it.
+    /// Submits the configuration to the control plane, or only has it validated.
     pub(super) async fn submit(
         &self,
         context: &mut Context,
@@ -110,7 +111,8 @@ impl Configuration {
             spec: Some(convert::spec(&self.merged().spec)),
             dry_run,
             requested_by: requested_by(),
-            // No member has told the leader PostgreSQL's parameters yet. The rehearsal checks them.
+            // No member has reported PostgreSQL's parameters to the leader yet. The test start
+            // checks them.
             no_validate: true,
         };
         context.client.update_spec(request).await?;
@@ -162,7 +164,7 @@ pub(super) async fn rehearse(
 ) -> Result<(), Failure> {
     let (program, spec) = (std::env::current_exe()?, configuration.merged().spec);
     let state_dir = here.node.member_state_dir(here.own);
-    // Data of a later timeline came from a repository that is lost: it has all the WAL there is.
+    // Data on a later timeline came from a lost repository, and already has all WAL that exists.
     let timeline = here.control().await?.newest_timeline();
     let end = if timeline > reach.timeline() { Lsn(1) } else { reach.to };
     let order = Order { cut: reach.cut(), ..here.order(timeline.max(reach.timeline()), &program) };

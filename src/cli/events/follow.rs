@@ -1,8 +1,8 @@
-//! Events as they happen, over the loss of any node.
+//! Streams live events for `hactl events --follow`, surviving the loss of any node.
 //!
-//! A watch is served by whichever node answers, from what that node knows. One that lost its
-//! peers, and not us, would be silent for ever: so from time to time the leader is asked whether
-//! there is more.
+//! A watch is served by whichever node responds, from that node's own state. A node that is
+//! partitioned from its peers but not from this client would never send anything, so the leader is
+//! polled for missed events from time to time.
 
 use std::time::Duration;
 
@@ -17,27 +17,27 @@ use super::{EventsArgs, Line, all, ask, show};
 use crate::failure::Failure;
 use crate::{Context, output};
 
-/// How long a watch may be silent until the leader is asked.
+/// Time without a message on the watch after which the leader is polled.
 const ASK_AFTER: Duration = Duration::from_secs(3);
-/// How often in a row the leader may know more than a watch until another node is watched.
+/// Number of consecutive polls in which the leader is ahead of the watch before another node is
+/// watched.
 const BEHIND_MAX: u32 = 2;
-/// Pause before nodes are asked again.
+/// Delay before reconnecting.
 const PAUSE: Duration = Duration::from_millis(300);
-/// How often is looked for new clusters.
+/// Interval between checks for new clusters.
 const LIST_EVERY: Duration = Duration::from_secs(5);
-/// Longest call.
 const CALL_MAX: Duration = Duration::from_secs(10);
-/// Events that wait to be printed.
+/// Maximum number of events queued for printing.
 const WAITING_MAX: usize = 100;
 
-/// What a task of a cluster has to say.
+/// A message from a cluster's task to the printing loop.
 enum Said {
     Event(Box<Line>),
     Note(String),
     Failed(Failure),
 }
 
-/// Prints what happens, until it is ended. Where no cluster was named, new ones are followed too.
+/// Prints events until interrupted. If no cluster was specified, new clusters are followed too.
 pub(super) async fn run(
     mut context: Context,
     args: &EventsArgs,
@@ -69,7 +69,7 @@ pub(super) async fn run(
                 None => return Ok(()),
             },
             _ = list.tick(), if !named => {
-                // Who cannot be asked now is asked the next time.
+                // If the request fails, the next tick retries it.
                 let names = timeout(CALL_MAX, all(&mut context)).await;
                 for name in names.ok().and_then(Result::ok).unwrap_or_default() {
                     if !known.contains(&name) {
@@ -82,7 +82,7 @@ pub(super) async fn run(
     }
 }
 
-/// Follows one cluster.
+/// Follows the events of one cluster.
 struct Follower {
     cluster: String,
     track: Track,
@@ -90,12 +90,12 @@ struct Follower {
     tell: mpsc::Sender<Said>,
 }
 
-/// Why nothing more is to be done: whoever printed has gone.
+/// Signals that the task must stop, because the printing loop has exited.
 struct Over;
 
 impl Follower {
     async fn run(mut self) {
-        // Whoever printed has gone, or was told the failure.
+        // The printing loop has exited, or has been sent the failure.
         let Err(Over) = self.follow().await;
     }
 
@@ -138,7 +138,7 @@ impl Follower {
             .await
     }
 
-    /// Passes on what comes, and returns why nothing more does.
+    /// Forwards events from the stream, and returns why it ended.
     async fn watch(
         &mut self,
         mut stream: Streaming<v1::WatchHistoryResponse>,
@@ -167,7 +167,7 @@ impl Follower {
         }
     }
 
-    /// Asks the leader for what the watch did not bring. Returns whether there was anything.
+    /// Polls the leader for events that the watch missed. Returns whether there were any.
     async fn ask_leader(&mut self) -> Result<bool, Over> {
         let request = |after_event, limit| v1::HistoryRequest {
             cluster: self.cluster.clone(),
@@ -176,7 +176,7 @@ impl Follower {
             linearizable: true,
         };
         let (newest, more) = (request(0, 1), request(self.track.last(), 0));
-        // Without a leader nothing happens that could be missed.
+        // Without a leader, no events can be committed, so none are missed.
         let Ok(newest) = ask(&mut self.client, newest).await else { return Ok(false) };
         let newest = newest.events.last().map_or(0, |e| e.id);
         if newest == self.track.last() {
@@ -213,8 +213,8 @@ impl Follower {
     }
 }
 
-/// Whether it is worth asking again. A node that has started just now may not know the cluster
-/// yet, which existed when this began.
+/// Checks whether an error is worth a retry. A node that has just started may not know the cluster
+/// yet, although it existed when this command began.
 fn passes(error: &Error) -> bool {
     match error {
         Error::Unreachable(_) | Error::NoLeader(_) => true,

@@ -1,8 +1,8 @@
-//! Which events of a cluster were shown: none twice, and none left out without a word.
+//! Tracks the last event shown for a cluster, so that none is shown twice and gaps are reported.
 
 use std::fmt;
 
-/// Events that are not kept any more, by their numbers.
+/// An inclusive range of event IDs that are no longer retained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Gap {
     from: u64,
@@ -10,7 +10,7 @@ pub(super) struct Gap {
 }
 
 impl Gap {
-    /// How many.
+    /// Returns the number of missing events.
     pub(super) fn count(self) -> u64 {
         self.to.saturating_sub(self.from).saturating_add(1)
     }
@@ -25,22 +25,22 @@ impl fmt::Display for Gap {
     }
 }
 
-/// The last event of a cluster that was taken.
+/// The ID of the last event accepted for a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Track(u64);
 
 impl Track {
-    /// Everything after that event is to be taken.
+    /// Creates a cursor that accepts all events after `last`.
     pub(super) fn after(last: u64) -> Self {
         Self(last)
     }
 
-    /// The last one that was taken.
+    /// Returns the ID of the last accepted event.
     pub(super) fn last(&self) -> u64 {
         self.0
     }
 
-    /// Takes an event: `None` where it was taken before, else those that are missing before it.
+    /// Accepts an event. Returns `None` for a duplicate, and otherwise the gap before it, if any.
     pub(super) fn take(&mut self, id: u64) -> Option<Option<Gap>> {
         if id <= self.0 {
             return None;
@@ -50,8 +50,8 @@ impl Track {
         Some((id > next).then(|| Gap { from: next, to: id - 1 }))
     }
 
-    /// Compares with the newest event of the leader. Where that is older than what was taken, the
-    /// control plane was set back, and what follows is taken from there; returns true then.
+    /// Rewinds the cursor if the leader's newest event is older than the last accepted one, which
+    /// means that the control plane was reverted. Returns whether it did.
     pub(super) fn set_back(&mut self, newest: u64) -> bool {
         let back = newest < self.0;
         if back {

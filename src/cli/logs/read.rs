@@ -1,4 +1,4 @@
-//! Reading the logs of one node, over the loss of whichever node is asked.
+//! Reads the logs of one node, and reconnects if the node that serves the request is lost.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ use tonic::Streaming;
 
 use crate::failure::Failure;
 
-/// Pause before a node is asked again.
+/// Delay before reconnecting.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// What a reader has to say of its node.
+/// A message from a node's reader to the printing loop.
 pub(super) enum Said {
     Lines { node: String, lines: Vec<v1::LogLine>, notes: Vec<String>, caught_up: bool },
     Note { node: String, text: String },
@@ -27,12 +27,12 @@ pub(super) struct Reader {
     pub(super) tell: mpsc::Sender<Said>,
 }
 
-/// Why nothing more is to be done: whoever shows it has gone.
+/// Signals that the reader must stop, because the printing loop has exited.
 struct Over;
 
 impl Reader {
     pub(super) async fn run(mut self) {
-        // Whoever shows it has gone, or has all of it.
+        // The printing loop has exited, or has received everything.
         let _ = self.read().await;
     }
 
@@ -51,7 +51,7 @@ impl Reader {
                         None => "the node has ended its answer".to_owned(),
                     }
                 }
-                // One that was followed comes back.
+                // A node that was being followed is expected to return, so retry.
                 Err(error) if self.request.follow && last.seen => error.to_string(),
                 Err(error) => return self.fail(error.into()).await,
             };
@@ -68,7 +68,8 @@ impl Reader {
         }
     }
 
-    /// Passes on what comes; why it was broken off, or `None` at its end.
+    /// Forwards lines from the stream. Returns why it was interrupted, or `None` if it ended
+    /// normally.
     async fn pass_on(
         &self,
         mut stream: Streaming<v1::ReadLogsResponse>,
@@ -103,25 +104,25 @@ impl Reader {
     }
 }
 
-/// What was shown last, so that a watch that was broken goes on where it was.
+/// The last lines shown, so that an interrupted stream resumes without duplicates.
 #[derive(Debug, Default)]
 struct Last {
-    /// Whether everything that there was has been shown once.
+    /// Whether all existing lines have been shown once.
     seen: bool,
     at_ms: u64,
-    /// The lines of that moment.
+    /// The lines with the latest timestamp.
     latest: Vec<v1::LogLine>,
-    /// The same of the watch before, which come again.
+    /// The previous stream's lines with that timestamp, which the new stream repeats.
     before: Vec<v1::LogLine>,
 }
 
 impl Last {
-    /// From now on lines come from another watch, which begins with the last moment.
+    /// Prepares for a new stream, which starts at the latest timestamp.
     fn begin_again(&mut self) {
         self.before.clone_from(&self.latest);
     }
 
-    /// The lines that were not shown yet.
+    /// Returns the lines that have not been shown yet.
     fn news(&mut self, lines: Vec<v1::LogLine>) -> Vec<v1::LogLine> {
         let mut news = Vec::new();
         for line in lines {
@@ -149,7 +150,8 @@ async fn open(
     client.ask(true, request, |mut c, request| async move { c.read_logs(request).await }).await
 }
 
-/// Everything that is asked for, of a node that is not followed; with what is missing.
+/// Reads all requested lines of a node without following. Also returns notes about anything
+/// missing.
 pub(crate) async fn all(
     client: &mut Client,
     request: &v1::ReadLogsRequest,
@@ -184,7 +186,7 @@ mod tests {
             ..Default::default()
         };
         let mut last = Last::default();
-        // Two lines that are alike are two.
+        // Two identical lines are both shown.
         let first = vec![line(1, "a"), line(2, "b"), line(2, "b")];
         assert_eq!(last.news(first).len(), 3);
         last.begin_again();

@@ -1,4 +1,4 @@
-//! An archive of text files: tar, packed by gzip.
+//! Writes text files into a gzip-compressed tar archive.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -6,13 +6,13 @@ use std::path::Path;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
-/// A record of tar.
+/// Size of a tar block in bytes.
 const RECORD: usize = 512;
-/// Longest name of a file, and of the directories that it is in.
+/// Maximum length of a file name in a ustar header. The directory prefix has a separate limit.
 const NAME_BYTES_MAX: usize = 100;
 const DIRECTORY_BYTES_MAX: usize = 155;
 
-/// Text files in one directory, in the order in which they were added.
+/// Text files under one top-level directory, in insertion order.
 #[derive(Debug)]
 pub(super) struct Archive {
     directory: String,
@@ -21,27 +21,27 @@ pub(super) struct Archive {
 }
 
 impl Archive {
-    /// An archive that unpacks into `directory`; its files are of that time, in seconds since 1970.
+    /// Creates an archive that unpacks into `directory`. `at_s` is the modification time of its
+    /// files, in Unix seconds.
     pub(super) fn new(directory: String, at_s: u64) -> Self {
         Self { directory, at_s, files: Vec::new() }
     }
 
-    /// Adds a file. Names consist of those of nodes, clusters and members, which are short and plain.
+    /// Adds a file. Paths are built from node, cluster and member names, which are short and plain.
     pub(super) fn add(&mut self, name: &str, text: String) {
         self.files.push((name.to_owned(), text));
     }
 
-    /// Changes the text of every file.
+    /// Transforms the text of every file.
     pub(super) fn change(&mut self, change: impl Fn(&str) -> String) {
         self.files.iter_mut().for_each(|(_, text)| *text = change(text));
     }
 
-    /// The names of the files.
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
         self.files.iter().map(|(name, _)| name.as_str())
     }
 
-    /// Writes it into a new file that only its owner reads.
+    /// Writes the archive to a new file that only its owner can read.
     pub(super) fn write(&self, path: &Path) -> io::Result<()> {
         use std::os::unix::fs::OpenOptionsExt as _;
         let mut options = std::fs::OpenOptions::new();
@@ -57,12 +57,12 @@ impl Archive {
             out.write_all(text.as_bytes())?;
             out.write_all(&vec![0; text.len().next_multiple_of(RECORD) - text.len()])?;
         }
-        // Two empty records are the end.
+        // Two zero blocks mark the end of the archive.
         out.write_all(&[0; 2 * RECORD])?;
         out.finish()?.flush()
     }
 
-    /// What is before a file, in the format of POSIX.1-1988 (ustar).
+    /// Builds the header of a file in POSIX.1-1988 (ustar) format.
     fn header(&self, name: &str, length: usize) -> io::Result<[u8; RECORD]> {
         let path = format!("{}/{name}", self.directory);
         let (directory, name) = path.rsplit_once('/').unwrap_or(("", &path));
@@ -81,7 +81,7 @@ impl Archive {
         put(116, "0000000\0");
         put(124, &format!("{length:011o}\0"));
         put(136, &format!("{:011o}\0", self.at_s));
-        // Counts as blanks in the sum.
+        // The checksum field counts as spaces in the checksum.
         put(148, "        ");
         put(156, "0");
         put(257, "ustar\u{0}00");

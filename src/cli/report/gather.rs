@@ -1,4 +1,5 @@
-//! What goes into a report: each part for itself, so that one that is missing costs no other.
+//! Collects the contents of a report. Each part is fetched independently, so one failure does not
+//! lose the others.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -17,14 +18,14 @@ use crate::output::{bytes, time};
 use crate::table::Screen;
 use crate::{Context, doctor, explain, history, masked, status};
 
-/// How long one node may take to send its logs.
+/// Maximum time for one node to send its logs.
 const LOGS_MAX: Duration = Duration::from_secs(30);
-/// Most events of a cluster that are kept.
+/// Maximum number of events included per cluster.
 const EVENTS_MAX: u32 = 400;
-/// Text that goes into a file, as wide as it gets.
+/// Screen settings for text written to a file: unlimited width, no colors.
 const WIDE: Screen = Screen { width: None, colours: false };
 
-/// The parts of a report, as they come together.
+/// A report under construction.
 struct Report<'a> {
     archive: &'a mut Archive,
     secrets: Secrets,
@@ -32,7 +33,7 @@ struct Report<'a> {
 }
 
 impl Report<'_> {
-    /// A value for programs. What may be a secret by its name is masked.
+    /// Adds a value as a JSON file, masking fields whose names suggest a secret.
     fn json(&mut self, name: &str, value: &impl Serialize) {
         let mut value = serde_json::to_value(value).unwrap_or_default();
         masked::mask(&mut value, HIDDEN);
@@ -40,7 +41,7 @@ impl Report<'_> {
         self.archive.add(name, text + "\n");
     }
 
-    /// The answer, or a word in the list of what is missing.
+    /// Returns the response, or records the error in the list of missing parts.
     fn got<T>(&mut self, what: &str, answer: Result<T, Error>) -> Option<T> {
         match answer {
             Ok(answer) => Some(answer),
@@ -52,7 +53,8 @@ impl Report<'_> {
     }
 }
 
-/// Fills the archive; what is missing and why. Logs are those since `since_ms`.
+/// Fills the archive, including logs since `since_ms`. Returns the missing parts, each with its
+/// reason.
 pub(super) async fn gather(
     mut context: Context,
     since_ms: u64,
@@ -63,7 +65,7 @@ pub(super) async fn gather(
     let secrets = Secrets::new(statements);
     let mut report = Report { archive, secrets, missing: Vec::new() };
     let nodes: Vec<String> = logs::nodes(&known).into_iter().collect();
-    // Nodes are asked while the leader answers.
+    // Query the nodes concurrently with the leader.
     let mut asked = JoinSet::new();
     for node in &nodes {
         let client = context.client.anew(context.client.limit());
@@ -105,12 +107,13 @@ pub(super) async fn gather(
     let readme = readme(&known, since_ms, &report);
     report.archive.add("README.txt", readme);
     let Report { archive, secrets, missing } = report;
-    // Last, since what is a secret was learned on the way.
+    // Redact last, because secrets are discovered while collecting.
     archive.change(|text| secrets.hide(text));
     Ok(missing)
 }
 
-/// What only the leader knows of the control plane; the status with a glance at each cluster.
+/// Adds the control plane data that only the leader has. Returns the status with a summary of each
+/// cluster.
 async fn of_leader(client: &mut Client, report: &mut Report<'_>) -> Option<v1::Status> {
     let nodes = client.list_nodes().await;
     if let Some(nodes) = report.got("the nodes", nodes) {
@@ -126,7 +129,7 @@ async fn of_leader(client: &mut Client, report: &mut Report<'_>) -> Option<v1::S
     report.got("the status", answer)?.status
 }
 
-/// What only the leader knows of a cluster.
+/// Adds the data about a cluster that only the leader has.
 async fn of_cluster(client: &mut Client, name: &str, report: &mut Report<'_>) {
     let cluster = name.to_owned();
     let request = v1::GetSpecRequest { cluster, revision: 0 };
@@ -146,7 +149,7 @@ async fn of_cluster(client: &mut Client, name: &str, report: &mut Report<'_>) {
     }
 }
 
-/// What a node has said of itself.
+/// The description and logs that one node returned.
 struct Node {
     name: String,
     about: Result<v1::DescribeNodeResponse, Error>,
@@ -167,13 +170,13 @@ async fn one_node(mut client: Client, name: String, since_unix_ms: u64) -> Node 
     Node { name, about, logs }
 }
 
-/// Adds what a node has said, and returns its log.
+/// Adds a node's description, configuration and logs to the report. Returns its log lines.
 fn add_node(node: Node, report: &mut Report<'_>, described: &mut String) -> Vec<Line> {
     let Node { name, about, logs } = node;
     if let Some(about) = report.got(&format!("node {name}"), about) {
         described.push_str(&machine(&about));
         match toml::from_str::<toml::Value>(&about.configuration) {
-            // Comments are left out: nobody knows what is in them.
+            // Comments are dropped, because they may contain anything.
             Ok(configuration) => {
                 report.json(&format!("nodes/{name}/configuration.json"), &configuration);
             }
@@ -199,7 +202,7 @@ fn add_node(node: Node, report: &mut Report<'_>, described: &mut String) -> Vec<
 }
 
 fn machine(about: &v1::DescribeNodeResponse) -> String {
-    // A String takes whatever is written to it.
+    // Writing to a `String` cannot fail.
     let mut out = String::new();
     let _ = writeln!(out, "{}: hanode {}", about.node, about.version);
     let _ = writeln!(out, "  its clock: {}", time(about.at_unix_ms));

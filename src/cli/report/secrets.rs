@@ -1,35 +1,35 @@
-//! Taking secrets out of text that others will read.
+//! Redacts secrets from the text of a report.
 //!
-//! Three nets, one behind the other: what is known to be a secret is hidden wherever it stands; so is what
-//! looks like one by its name or its form; and of PostgreSQL's log nothing is kept that a user may have
-//! written, since no rule can tell what in a statement is a secret.
+//! There are three layers. Known secret values are replaced wherever they occur. So are values that
+//! look like secrets by name or format. Finally, anything a user may have written is removed from
+//! PostgreSQL's server log, because no rule can tell which parts of a statement are secret.
 
 use quorate_domain::specification::{is_secret_name, may_be_secret};
 use quorate_pb::v1;
 
-/// Stands in the place of a secret.
+/// Placeholder for a secret.
 pub(super) const HIDDEN: &str = "(hidden)";
-/// Stands in the place of what a user has written.
+/// Placeholder for statements and user data.
 const LEFT_OUT: &str = "(left out)";
-/// A shorter text is not looked for: it would be found in every word.
+/// Minimum length of a known secret. Shorter values would match inside ordinary words.
 const KNOWN_CHARS_MIN: usize = 6;
-/// So many hexadecimal digits in a row are a digest or a key. Names of files of the WAL have 24.
+/// Minimum run of hex digits that is treated as a digest or key. WAL file names have 24.
 const DIGITS_MIN: usize = 32;
-/// Words that a secret follows.
+/// Words that are followed by a secret.
 const BEFORE: [&str; 2] = ["bearer", "--key"];
-/// Kinds of lines in PostgreSQL's log that hold what users have written.
+/// Labels of server log lines that contain statements or user data.
 const OF_USERS: [&str; 6] = ["STATEMENT", "DETAIL", "QUERY", "CONTEXT", "LOCATION", "BACKTRACE"];
-/// Messages of the server itself.
+/// Labels of the server's own messages.
 const OF_THE_SERVER: [&str; 4] = ["LOG", "FATAL", "PANIC", "HINT"];
-/// What is logged of statements, with `log_statement` or `log_min_duration_statement`.
+/// Prefixes of messages written by `log_statement` or `log_min_duration_statement`.
 const OF_STATEMENTS: [&str; 6] =
     ["statement:", "execute ", "duration:", "parse ", "bind ", "fastpath"];
 
-/// What is known to be a secret.
+/// Redacts text, using the secret values collected so far.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Secrets {
     known: Vec<String>,
-    /// Whether what users have written is kept.
+    /// Whether statements and user data are kept.
     pub(super) statements: bool,
 }
 
@@ -38,7 +38,7 @@ impl Secrets {
         Self { known: Vec::new(), statements }
     }
 
-    /// Learns the values of a specification that may be secrets.
+    /// Collects the values in a cluster spec that may be secrets.
     pub(super) fn learn(&mut self, spec: &v1::ClusterSpec) {
         let secret = spec.parameters.iter().filter(|p| may_be_secret(&p.name));
         let values = secret.map(|p| p.value.clone());
@@ -47,12 +47,12 @@ impl Secrets {
         let options = options.map(|(_, value)| value.trim_matches('"').to_owned());
         let long = |text: &String| text.chars().count() >= KNOWN_CHARS_MIN;
         self.known.extend(values.chain(options).filter(long));
-        // What holds another goes first.
+        // Longest first, because one secret may contain another.
         self.known.sort_by_key(|text| std::cmp::Reverse(text.len()));
         self.known.dedup();
     }
 
-    /// Text without what is a secret, or looks like one.
+    /// Replaces known secrets and anything that looks like a secret.
     pub(super) fn hide(&self, text: &str) -> String {
         let mut out = text.to_owned();
         for known in &self.known {
@@ -62,7 +62,7 @@ impl Secrets {
         lines.collect::<Vec<_>>().join("\n")
     }
 
-    /// Lines of PostgreSQL's log without what users have written.
+    /// Removes statements and user data from PostgreSQL's server log, unless they were requested.
     pub(super) fn of_postgres<'a>(&self, lines: impl Iterator<Item = &'a str>) -> String {
         let (mut out, mut keeps) = (String::new(), true);
         for line in lines {
@@ -83,12 +83,13 @@ impl Secrets {
     }
 }
 
-/// A line of PostgreSQL's log without what a user may have written, and whether what goes on with it may stay.
+/// Removes possible user data from one server log line. Also returns whether its continuation lines
+/// may be kept.
 fn of_the_server(line: &str) -> (String, bool) {
     let left_out = |kept: &str| (format!("{kept}{LEFT_OUT}"), false);
     let Some((label, at)) = label(line) else {
-        // Other formats have no such labels, and hold statements as well. What a server says before its own
-        // logging begins has none either.
+        // CSV and JSON entries have no such label but also contain statements. Output from before
+        // the server's logging starts has no label either, and is kept.
         let is_entry = line.starts_with('{') || line.matches(',').count() > 10;
         return if is_entry { left_out("") } else { (line.to_owned(), true) };
     };
@@ -97,8 +98,8 @@ fn of_the_server(line: &str) -> (String, bool) {
         return left_out(head);
     }
     if !OF_THE_SERVER.contains(&label) {
-        // Errors of sessions name what users have, and repeat what they have typed. A label in another
-        // language may be any of them.
+        // Session errors name user objects and quote user input. A localized label could be any
+        // kind of line.
         let known = ["ERROR", "WARNING", "NOTICE", "INFO"].contains(&label);
         return if known {
             (format!("{head}{}", unquoted(message)), false)
@@ -117,7 +118,8 @@ fn of_the_server(line: &str) -> (String, bool) {
     }
 }
 
-/// The first label of a line, such as `LOG`, and where its text begins. PostgreSQL writes two blanks there.
+/// Returns the first label of a line, such as `LOG`, and the offset of the message. PostgreSQL
+/// writes two spaces after the label.
 fn label(line: &str) -> Option<(&str, usize)> {
     let mut from = 0;
     while let Some(at) = line.get(from..)?.find(":  ") {
@@ -133,13 +135,13 @@ fn label(line: &str) -> Option<(&str, usize)> {
     None
 }
 
-/// Without what stands in double or single quotes.
+/// Replaces text in double or single quotes with an ellipsis.
 fn unquoted(text: &str) -> String {
     let (mut out, mut quote) = (String::new(), None);
     let mut before = ' ';
     for c in text.chars() {
         match quote {
-            // An apostrophe within a word is none.
+            // An apostrophe inside a word does not open a quote.
             None if c == '"' || (c == '\'' && !before.is_alphanumeric()) => {
                 quote = Some(c);
                 out.push(c);
@@ -157,7 +159,7 @@ fn unquoted(text: &str) -> String {
     out
 }
 
-/// Without passwords in addresses: `postgresql://user:password@host`.
+/// Redacts passwords in URLs: `postgresql://user:password@host`.
 fn in_addresses(line: &str) -> String {
     let mut out = String::new();
     let mut rest = line;
@@ -176,7 +178,7 @@ fn in_addresses(line: &str) -> String {
     out
 }
 
-/// Without digests and keys.
+/// Redacts long hex strings, which may be digests or keys.
 fn digits(line: &str) -> String {
     let mut out = String::new();
     let mut run = String::new();
@@ -193,8 +195,8 @@ fn digits(line: &str) -> String {
     out
 }
 
-/// Without the values of what has the name of a secret, in every form in which it is written: `name=value`,
-/// `"name": "value"`, `PASSWORD 'value'`, `--name value`.
+/// Redacts values whose names suggest a secret, in any of these forms: `name=value`, `"name":
+/// "value"`, `PASSWORD 'value'`, `--name value`.
 fn named(line: &str) -> String {
     let is_word = |c: char| c.is_alphanumeric() || c == '_' || c == '-';
     let mut out = String::new();
@@ -211,7 +213,7 @@ fn named(line: &str) -> String {
             _ if BEFORE.contains(&name.as_str()) => value(after, Between::Blank),
             _ if names && name.starts_with("--") => value(after, Between::Blank),
             _ if names => value(after, Between::Sign),
-            // The verifier of a password.
+            // A password verifier.
             "SCRAM-SHA-256" if after.starts_with('$') => Some(("", end(after))),
             _ => None,
         };
@@ -225,16 +227,16 @@ fn named(line: &str) -> String {
     out
 }
 
-/// What has to stand between a name and its value.
+/// The separator required between a name and its value.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Between {
-    /// A blank, or a sign.
+    /// Whitespace or punctuation.
     Blank,
-    /// `=`, `:` or a quote: else the next word belongs to a sentence.
+    /// `=`, `:` or a quote. Without one, the next word is just part of a sentence.
     Sign,
 }
 
-/// What stands before the value of a name and what after it, where one follows.
+/// Returns the text before and after the value that follows a name, if there is a value.
 fn value(text: &str, between: Between) -> Option<(&str, &str)> {
     let signs = |c: char| c.is_whitespace() || matches!(c, '=' | ':' | '"' | '\'' | '\\');
     let begin = text.find(|c| !signs(c))?;
@@ -243,14 +245,14 @@ fn value(text: &str, between: Between) -> Option<(&str, &str)> {
     if before.is_empty() || (between == Between::Sign && !has_sign) {
         return None;
     }
-    // After a closing quote that of the value opens.
+    // The name's closing quote may come first; the last quote opens the value.
     match before.chars().next_back().filter(|c| matches!(c, '"' | '\'')) {
         Some(quote) => Some((before, rest.find(quote).and_then(|at| rest.get(at..)).unwrap_or(""))),
         None => Some((before, end(rest))),
     }
 }
 
-/// What follows after a value without quotes.
+/// Returns the text after an unquoted value.
 fn end(text: &str) -> &str {
     let at = text.find(|c: char| c.is_whitespace() || "&;,)\"'".contains(c)).unwrap_or(text.len());
     text.get(at..).unwrap_or_default()

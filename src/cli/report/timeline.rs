@@ -1,4 +1,4 @@
-//! The last changes of primary as a text: their phases, what was decided, and what the daemons said.
+//! Renders recent failovers and switchovers as a timeline of phases, events and daemon log lines.
 
 use std::fmt::Write as _;
 
@@ -8,16 +8,17 @@ use crate::logs::{Line, label, plain};
 use crate::output::{age, time};
 use crate::takeover::{phases, title};
 
-/// What was logged so long before and after belongs to it, in milliseconds: clocks differ a little.
+/// Margin before and after a failover within which events and log lines are included, to allow for
+/// clock skew.
 const AROUND_MS: u64 = 2000;
-/// How long a change that is not over is looked at.
+/// Period shown for a failover that has not completed.
 const OPEN_MS: u64 = 60_000;
-/// Most lines of logs for one change.
+/// Maximum number of log lines per failover.
 const LINES_MAX: usize = 200;
-/// Characters of a bar that is as long as all phases together.
+/// Width in characters of a bar that spans all phases.
 const BAR: u64 = 40;
 
-/// The changes of primary of a cluster, the newest first.
+/// Renders the failovers and switchovers of a cluster, newest first.
 pub(super) fn timeline(cluster: &v1::Cluster, events: &[v1::Event], logs: &[Line]) -> String {
     let takeovers = cluster.glance.iter().flat_map(|glance| &glance.takeovers);
     let all: Vec<String> = takeovers.map(|takeover| one(takeover, events, logs)).collect();
@@ -31,7 +32,7 @@ fn one(takeover: &v1::Takeover, events: &[v1::Event], logs: &[Line]) -> String {
     let begun = takeover.begun_unix_ms;
     let from = begun.saturating_sub(takeover.before_ms.unwrap_or(0));
     let to = begun.saturating_add(takeover.active_ms.unwrap_or(OPEN_MS));
-    // A String takes whatever is written to it.
+    // Writing to a `String` cannot fail.
     let mut out = format!("== {}\n   {}\n\n", title(takeover), time(begun));
     let phases = phases(takeover);
     let whole = phases.iter().map(|phase| phase.ms).sum::<u64>().max(1);
@@ -61,7 +62,7 @@ fn one(takeover: &v1::Takeover, events: &[v1::Event], logs: &[Line]) -> String {
     out
 }
 
-/// `+120 ms`.
+/// Formats an offset from the start, such as `+120 ms`.
 fn since(begun: u64, at: u64) -> String {
     match at.checked_sub(begun) {
         Some(after) => format!("+{after} ms"),

@@ -1,4 +1,4 @@
-//! What the manual says of `hactl`, held against the command line itself.
+//! Checks the documentation against the actual commands, options, rules and alarms.
 
 use std::path::{Path, PathBuf};
 
@@ -10,11 +10,11 @@ use quorate_domain::specification::{FORMER, OWNED};
 
 use crate::{Cli, failure};
 
-/// The README and every page under `docs/`.
+/// Returns the path and text of the README and of every page under `docs/`.
 fn pages() -> Vec<(PathBuf, String)> {
     let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
     let mut paths = vec![root.join("README.md")];
-    // Beside them are their pictures.
+    // The directory also contains images.
     let files = std::fs::read_dir(root.join("docs")).unwrap().map(|entry| entry.unwrap().path());
     paths.extend(files.filter(|path| path.extension().is_some_and(|end| end == "md")));
     paths.sort();
@@ -26,8 +26,8 @@ fn page(name: &str) -> String {
     found.unwrap_or_else(|| panic!("{name} is missing")).1
 }
 
-/// Splits a line as a shell does, as far as the manual needs it; a comment, or a file for the output,
-/// ends it.
+/// Splits a line like a shell, as far as the docs need it. Stops at a comment or an output
+/// redirection.
 fn words(line: &str) -> Vec<String> {
     let mut out = Vec::new();
     let mut word: Option<String> = None;
@@ -45,14 +45,14 @@ fn words(line: &str) -> Vec<String> {
         }
     }
     out.extend(word);
-    // What the reader puts a number for.
+    // Placeholders that the reader replaces with a number.
     out.iter_mut()
         .filter(|w| matches!(w.as_str(), "ID" | "REVISION"))
         .for_each(|w| *w = "1".into());
     out
 }
 
-/// Lines of the shell's code blocks that begin with `hactl`.
+/// Returns the lines of shell code blocks that start with `hactl`.
 fn commands(text: &str) -> Vec<String> {
     let mut block = false;
     let mut found = Vec::new();
@@ -66,14 +66,14 @@ fn commands(text: &str) -> Vec<String> {
     found
 }
 
-/// Commands within sentences: `hactl ...`, which may leave out what has to be given.
+/// Returns inline `hactl ...` commands, which may omit required arguments.
 fn mentions(text: &str) -> Vec<String> {
     let one_line = text.replace('\n', " ");
     let spans = one_line.split('`').skip(1).step_by(2).map(str::trim);
     spans.filter(|s| s.starts_with("hactl ")).map(str::to_owned).collect()
 }
 
-/// Fails with all that is wrong, so that one run shows it.
+/// Fails with all problems at once, so that one run shows them.
 fn none(wrong: &[String]) {
     assert!(wrong.is_empty(), "{} are wrong:\n{}", wrong.len(), wrong.join("\n"));
 }
@@ -96,7 +96,8 @@ fn every_command_of_the_manual_is_one() {
         }
         for line in mentions(&text.replace("```", "")) {
             seen += 1;
-            // Only whether what is written exists: the help asks for nothing that is missing.
+            // Check only that the given words exist: with `--help`, missing arguments are not an
+            // error.
             let before = line.split(" -- ").next().unwrap_or(&line).replace("...", "");
             let mut asked = words(&before);
             asked.push("--help".to_owned());
@@ -144,7 +145,7 @@ fn every_rule_has_its_place_in_the_manual() {
     let trouble = page("trouble.md");
     let missing = Rule::ALL.iter().filter(|rule| !trouble.contains(&format!("`{}`", rule.name)));
     none(&missing.map(|rule| format!("rule {} in trouble.md", rule.name)).collect::<Vec<_>>());
-    // And the other way round: the first column of the tables that explain rules names nothing else.
+    // Conversely, the first column of the rule tables must list only existing rules.
     let tables = trouble.split("## What explain says").nth(1).unwrap();
     let names = tables.lines().filter_map(|line| line.strip_prefix("| `")?.split(" |").next());
     let unknown = names.flat_map(|cell| cell.trim_end_matches('`').split("`, `"));
@@ -181,7 +182,7 @@ const SECTIONS: [&str; 16] = [
 
 #[test]
 fn every_key_of_the_configuration_is_in_the_reference() {
-    // Whoever writes a key that is none is told which there are.
+    // The error for an unknown option lists the valid ones.
     let none_such = "there_is_no_such_key_at_all = 1\n";
     let text: String = SECTIONS.iter().map(|s| format!("{s}\n{none_such}")).collect();
     let refused = Config::parse(&text, Path::new("/n1.toml")).unwrap_err().to_string();
@@ -189,7 +190,7 @@ fn every_key_of_the_configuration_is_in_the_reference() {
     let known: Vec<Vec<&str>> =
         lists.map(|(_, keys)| keys.trim_end_matches('.').split(", ").collect()).collect();
     assert_eq!(known.len(), SECTIONS.len(), "{refused}");
-    // The keys of the proxy and of backups have tables of their own.
+    // Proxy and backup options are documented in separate tables.
     let pages = ["reference.md", "routing.md", "pooling.md", "backup.md", "backup-stores.md"];
     let reference = pages.map(page).concat();
     let sections = [

@@ -1,4 +1,4 @@
-//! The newest status: of the leader, and while there is none of whoever answers.
+//! Streams the latest status from the leader, or polls any node while there is no leader.
 
 use std::time::Duration;
 
@@ -10,12 +10,12 @@ use tokio::time::sleep;
 
 use super::frame::Seen;
 
-/// Pause before a leader is looked for again.
+/// Delay before searching for a leader again.
 const PAUSE: Duration = Duration::from_millis(500);
-/// At the latest after this time a status comes, in milliseconds.
+/// Maximum interval between status messages, in milliseconds.
 const HEARTBEAT_MS: u32 = 2000;
 
-/// Follows the status of a cluster, or of all, from now on.
+/// Spawns a task that watches the status of one cluster, or of all.
 pub(super) fn follow(client: Client, cluster: Option<String>) -> watch::Receiver<Seen> {
     let (tell, seen) = watch::channel(Seen::default());
     tokio::spawn(run(client, cluster.unwrap_or_default(), tell));
@@ -40,7 +40,7 @@ async fn run(mut client: Client, cluster: String, tell: watch::Sender<Seen>) {
             }
             Err(error) => said(&error),
         };
-        // What is agreed on is known without a leader, too.
+        // The replicated state is available without a leader.
         match client.status_of_any(&cluster).await {
             Ok(status) => drop(tell.send_replace(Seen::new(status, trouble))),
             Err(error) => tell.send_modify(|seen| seen.trouble = said(&error)),

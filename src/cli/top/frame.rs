@@ -1,5 +1,6 @@
-//! What is on the screen, in the order of the page: the control plane, the clusters with the worst first, and
-//! one of them in full. What does not fit is left out from the end.
+//! Lays out one frame of `hactl top`, in the same order as the web UI: the control plane, the
+//! clusters with the worst first, and one cluster in detail. Lines that do not fit are dropped from
+//! the end.
 
 use quorate_pb::{text, v1};
 
@@ -10,17 +11,16 @@ use crate::status::{cluster_lines, headline, members};
 use crate::table::{Screen, Tone, toned};
 use crate::takeover::{phases, title};
 
-/// Most findings of the control plane that are shown.
+/// Maximum number of control plane findings shown.
 const FINDINGS_MAX: usize = 3;
-/// At least so many lines are for the list of clusters.
+/// Minimum number of lines for the cluster list.
 const LIST_MIN: usize = 3;
 
-/// The newest status.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Seen {
-    /// Its clusters are in order: the worst first.
+    /// The status, with its clusters sorted worst first.
     pub(super) status: v1::Status,
-    /// Why it does not come from a leader; empty where it does.
+    /// Reason why the status is not from the leader; empty if it is.
     pub(super) trouble: String,
 }
 
@@ -30,15 +30,15 @@ impl Seen {
     }
 }
 
-/// The names of the clusters in their order.
+/// Returns the cluster names in display order.
 pub(super) fn names(seen: &Seen) -> Vec<String> {
     seen.status.clusters.iter().map(|cluster| cluster.name.clone()).collect()
 }
 
-/// Everything that a picture depends on.
+/// All inputs needed to render one frame.
 pub(super) struct Frame<'a> {
     pub(super) seen: &'a Seen,
-    /// The cluster that is shown in full; the first where there is none of that name.
+    /// The cluster shown in detail. Falls back to the first if none has this name.
     pub(super) selected: &'a str,
     pub(super) help: bool,
     pub(super) width: usize,
@@ -46,7 +46,7 @@ pub(super) struct Frame<'a> {
 }
 
 impl Frame<'_> {
-    /// The lines, none of them wider than the screen.
+    /// Renders the frame as lines that fit the screen width.
     pub(super) fn lines(&self, colours: bool) -> Vec<String> {
         let status = &self.seen.status;
         let mut lines = Lines { width: self.width, colours, all: Vec::new() };
@@ -179,7 +179,8 @@ fn role(role: v1::MemberRole) -> String {
     text::of::<v1::MemberRole>(role.into())
 }
 
-/// How a cluster is, in one sentence. An older leader sends a shorter one.
+/// Returns a one-sentence summary of a cluster's health and its tone. An older leader sends a
+/// shorter one.
 fn sentence(cluster: &v1::Cluster) -> (Tone, String) {
     let Some(glance) = &cluster.glance else { return (Tone::Plain, cluster.summary.clone()) };
     let tone = match glance.standing() {
@@ -191,7 +192,7 @@ fn sentence(cluster: &v1::Cluster) -> (Tone, String) {
     (tone, glance.sentence.clone())
 }
 
-/// The last line: the keys, as many as fit. Help and the way out are always there.
+/// Returns the bottom line, with as many shortcuts as fit. Help and quit are always included.
 fn keys(width: usize) -> String {
     let last = "? help  q quit";
     let mut line = String::new();
@@ -205,7 +206,7 @@ fn keys(width: usize) -> String {
     cut(&(line + last), width)
 }
 
-/// Lines as they come together.
+/// Accumulates the lines of a frame.
 struct Lines {
     width: usize,
     colours: bool,
@@ -213,7 +214,7 @@ struct Lines {
 }
 
 impl Lines {
-    /// Text that goes on in further lines where it is too wide. Nothing for none.
+    /// Adds text, wrapping it if it is too wide. Empty text adds nothing.
     fn add(&mut self, text: &str, tone: Tone) {
         if text.is_empty() {
             return;
@@ -223,7 +224,7 @@ impl Lines {
         }
     }
 
-    /// One line, which is cut where it is too wide.
+    /// Adds one line, truncating it if it is too wide.
     fn row(&mut self, text: &str, tone: Tone) {
         self.all.push(toned(&cut(&plain(text), self.width), tone, self.colours));
     }
@@ -245,7 +246,7 @@ impl Lines {
     }
 }
 
-/// So much of a line as fits. What colours it takes no room, and stays.
+/// Truncates a line to `width`. Color escape sequences have no width and are kept.
 fn cut(text: &str, width: usize) -> String {
     let (mut room, mut escape) = (width, false);
     let fits = |c: &char| {
@@ -365,7 +366,7 @@ mod tests {
         assert!(text.contains("> bad  nobody takes writes") && text.contains("of 50 clusters"));
         let text = shown(&seen, "c58", 80, 24);
         assert!(text.contains("> c58  all is well") && !text.contains("bad"), "{text}");
-        // One that is gone: the first in its place.
+        // If the selected cluster no longer exists, the first one is selected.
         assert!(shown(&seen, "gone", 80, 24).contains("> bad"));
     }
 

@@ -1,4 +1,4 @@
-//! What was pressed.
+//! Reads and decodes key presses from the terminal.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _};
@@ -7,27 +7,26 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-/// A key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Key {
     Char(char),
     Up,
     Down,
     Escape,
-    /// Ctrl-C or Ctrl-D, or the terminal has gone.
+    /// Ctrl-C, Ctrl-D or a terminal hangup.
     End,
     Other,
 }
 
-/// The keyboard of the terminal. It reads only while somebody waits for a key, so that commands which are
-/// run in between get what is typed for them.
+/// Keyboard input from the terminal. It is read only while a key is awaited, so that commands run
+/// in between receive their own input.
 pub(super) struct Keys {
     keyboard: AsyncFd<File>,
     ready: std::vec::IntoIter<Key>,
 }
 
 impl Keys {
-    /// The terminal by a way of its own: it does not block, and standard input still does.
+    /// Opens the terminal separately in non-blocking mode, so that standard input stays blocking.
     pub(super) fn open() -> io::Result<Self> {
         let flags = nix::libc::O_NONBLOCK | nix::libc::O_CLOEXEC | nix::libc::O_NOCTTY;
         let file = OpenOptions::new().read(true).custom_flags(flags).open("/dev/tty")?;
@@ -56,7 +55,7 @@ impl Keys {
     }
 }
 
-/// The keys that a terminal has sent in one piece.
+/// Decodes the keys in one read from the terminal.
 fn keys(bytes: &[u8]) -> Vec<Key> {
     let text = String::from_utf8_lossy(bytes);
     let mut chars = text.chars().peekable();
@@ -65,7 +64,7 @@ fn keys(bytes: &[u8]) -> Vec<Key> {
         keys.push(match c {
             '\x1b' => match chars.next_if(|c| matches!(c, '[' | 'O')) {
                 None => Key::Escape,
-                // A sequence ends with a letter or a tilde.
+                // An escape sequence ends with a letter or a tilde.
                 Some(_) => match chars.by_ref().find(|c| c.is_ascii_alphabetic() || *c == '~') {
                     Some('A') => Key::Up,
                     Some('B') => Key::Down,

@@ -1,20 +1,20 @@
-//! The terminal while it is drawn on: another picture than the one before, without an echo of what is typed.
-//! It is as it was whatever ends this, a panic too.
+//! Puts the terminal into raw mode on the alternate screen. The terminal is restored on every exit,
+//! including a panic.
 
 use std::io::{self, Write as _};
 use std::sync::{Mutex, Once, PoisonError};
 
 use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
 
-/// Another picture, and no cursor.
+/// Switches to the alternate screen and hides the cursor.
 const ENTER: &str = "\x1b[?1049h\x1b[?25l";
 const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
 
-/// The settings from before, while others are in force.
+/// The original terminal settings, held while raw mode is active.
 static BEFORE: Mutex<Option<Termios>> = Mutex::new(None);
 static PANICS: Once = Once::new();
 
-/// The terminal while it is drawn on.
+/// The terminal in full-screen mode. Restores it on drop.
 pub(super) struct Screen {
     drawn: Vec<String>,
 }
@@ -26,12 +26,12 @@ impl Screen {
         Ok(screen)
     }
 
-    /// Takes the terminal again after [`Screen::leave`].
+    /// Enters full-screen mode again after [`Screen::leave`].
     pub(super) fn resume(&mut self) -> io::Result<()> {
         PANICS.call_once(|| {
             let hook = std::panic::take_hook();
             std::panic::set_hook(Box::new(move |panic| {
-                // Else nobody would see what it says.
+                // Restore first, or the panic message would not be visible.
                 restore();
                 hook(panic);
             }));
@@ -45,12 +45,13 @@ impl Screen {
         write(ENTER)
     }
 
-    /// Gives the terminal back for a while.
+    /// Restores the terminal temporarily.
     pub(super) fn leave(&mut self) {
         restore();
     }
 
-    /// Draws lines that fit. Only what differs is written, at once, so that nothing flickers.
+    /// Draws lines that already fit the screen. Only changed lines are written, in one write, to
+    /// avoid flicker.
     pub(super) fn draw(&mut self, lines: &[String]) -> io::Result<()> {
         let mut out = String::new();
         for (at, line) in lines.iter().enumerate() {
@@ -65,7 +66,7 @@ impl Screen {
         if out.is_empty() { Ok(()) } else { write(&out) }
     }
 
-    /// From now on everything is drawn again.
+    /// Forces a full redraw on the next draw.
     pub(super) fn forget(&mut self) {
         self.drawn.clear();
     }
@@ -80,7 +81,7 @@ impl Drop for Screen {
 fn restore() {
     let before = BEFORE.lock().unwrap_or_else(PoisonError::into_inner).take();
     if let Some(before) = before {
-        // Nobody can be told if this fails.
+        // There is nowhere to report a failure.
         let _ = write(LEAVE);
         let _ = tcsetattr(io::stdin(), SetArg::TCSADRAIN, &before);
     }
@@ -92,7 +93,7 @@ fn write(text: &str) -> io::Result<()> {
     out.flush()
 }
 
-/// Columns and lines of the terminal.
+/// Returns the terminal size as columns and lines.
 pub(super) fn size() -> (usize, usize) {
     let size = terminal_size::terminal_size_of(io::stdout());
     let (columns, lines) = size.map_or((80, 24), |(columns, lines)| (columns.0, lines.0));

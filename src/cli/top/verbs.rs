@@ -1,5 +1,5 @@
-//! What a key does: a command of `hactl`, on the terminal as it always is. So whoever uses a key learns the
-//! command, is asked by it, and sees what a dry run has found.
+//! Keyboard shortcuts of `hactl top`. Each runs an ordinary `hactl` command on the normal screen,
+//! so the user learns the command, gets its confirmation prompt and sees its dry run.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
@@ -11,7 +11,7 @@ use crate::confirm::read_line;
 use crate::failure::Failure;
 use crate::{Context, output};
 
-/// What can be done by a key.
+/// An action bound to a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verb {
     Switchover,
@@ -23,7 +23,7 @@ pub(super) enum Verb {
     Doctor,
 }
 
-/// The keys, with what is said of them.
+/// The shortcuts: key, action, label and help text.
 pub(super) const KEYS: [(char, Verb, &str, &str); 7] = [
     ('s', Verb::Switchover, "switchover", "make a standby the primary"),
     ('r', Verb::Restart, "restart", "restart a member, or all one after the other"),
@@ -39,13 +39,13 @@ pub(super) fn of(key: char) -> Option<Verb> {
 }
 
 impl Verb {
-    /// Whether it is about one cluster.
+    /// Checks whether the action applies to a single cluster.
     pub(super) fn of_cluster(self) -> bool {
         !matches!(self, Self::Logs | Self::Doctor)
     }
 }
 
-/// Runs commands against the same nodes.
+/// Runs `hactl` commands against the same endpoints as this process.
 pub(super) struct Verbs {
     endpoints: String,
 }
@@ -55,11 +55,11 @@ impl Verbs {
         Self { endpoints: context.client.endpoints().join(",") }
     }
 
-    /// Runs what a key stands for. The terminal is as it was before.
+    /// Runs an action. The terminal must be in its normal mode.
     pub(super) async fn run(&self, verb: Verb, of: Option<&v1::Cluster>) -> Result<(), Failure> {
         let cluster = of.map(|cluster| cluster.name.as_str()).unwrap_or_default();
         match verb {
-            // It ends by Ctrl-C, and whoever has typed that has read enough.
+            // The user stops this with Ctrl-C, so there is no need to wait for Enter.
             Verb::Logs => return self.hactl("", &["logs", "--follow"]).await.map(drop),
             Verb::Explain => drop(self.hactl(cluster, &["explain"]).await?),
             Verb::History => drop(self.hactl(cluster, &["history"]).await?),
@@ -79,7 +79,8 @@ impl Verbs {
         Ok(())
     }
 
-    /// Asks which member is meant, checks what would happen, and has the command ask before it does it.
+    /// Prompts for a member, runs a dry run, and then runs the command, which asks for
+    /// confirmation.
     async fn change(&self, verb: Verb, of: Option<&v1::Cluster>) -> Result<(), Failure> {
         let Some(cluster) = of else { return Ok(()) };
         let members: Vec<&str> = cluster.members.iter().map(|m| m.name.as_str()).collect();
@@ -89,7 +90,7 @@ impl Verbs {
             true => format!("Which member? {members}; Enter for all, one after the other: "),
             false => format!("Who is to be primary? {members}; Enter for the best standby: "),
         })?;
-        // What is typed is a name, and no option.
+        // The input must be a member name, not an option.
         if answer.starts_with('-') {
             return output::note(&format!("{answer} is no member"));
         }
@@ -106,7 +107,7 @@ impl Verbs {
         Ok(())
     }
 
-    /// Shows a command as it is typed, and runs it.
+    /// Prints a command line and runs it.
     async fn hactl(&self, cluster: &str, words: &[&str]) -> Result<ExitStatus, Failure> {
         let mut all: Vec<OsString> = words.iter().map(OsString::from).collect();
         if !cluster.is_empty() {
@@ -115,7 +116,7 @@ impl Verbs {
         let typed: Vec<String> =
             all.iter().map(|word| word.to_string_lossy().into_owned()).collect();
         output::note(&format!("\n$ hactl {}", typed.join(" ")))?;
-        // This program under the name that makes it hactl.
+        // Run this executable with `argv[0]` set to `hactl`.
         let mut command = std::process::Command::new(std::env::current_exe()?);
         command.arg0("hactl").args(all).env("HACTL_ENDPOINTS", &self.endpoints);
         Ok(tokio::process::Command::from(command).status().await?)

@@ -23,7 +23,7 @@ const DATES: [&str; 10] = [
 ];
 const TIMES: [&str; 4] = ["%H:%M:%S%.f", "%H:%M", "%I:%M:%S%.f %p", "%I:%M %p"];
 
-/// Why a text is not exactly one time.
+/// Reasons why a text does not denote exactly one time.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
     #[error("not a known format")]
@@ -57,7 +57,7 @@ pub(super) fn parse(
     }
 }
 
-/// Seconds since 1970, as `date +%s` and `%n` in `log_line_prefix` print them.
+/// Parses seconds since 1970, as printed by `date +%s` and by `%n` in `log_line_prefix`.
 fn epoch(text: &str) -> Option<Timestamp> {
     // Without the @, a short number is more likely a duration that lacks its unit.
     let is_long = text.split('.').next().is_some_and(|seconds| seconds.len() == 10);

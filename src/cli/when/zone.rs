@@ -7,7 +7,7 @@ use jiff::fmt::strtime;
 use jiff::tz::{self, Offset, TimeZone};
 use jiff::{SignedDuration, Timestamp};
 
-/// Why a zone does not give exactly one time.
+/// Reasons why a time zone does not yield exactly one time.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     #[error("unknown time zone {0:?}: write an offset such as +01 or +05:30")]
@@ -41,8 +41,8 @@ pub(super) fn resolve(
     offset.to_timestamp(datetime).map_err(|_| unknown())
 }
 
-/// The offset of an abbreviation such as CET. Some have several meanings (IST, CST): then only
-/// the machine's own zone can decide.
+/// Returns the offset of an abbreviation such as CET. For one with several meanings (IST, CST),
+/// only the machine's own zone can decide.
 fn abbreviation(name: &str, datetime: DateTime, local: &TimeZone) -> Result<Offset, Error> {
     let unknown = || Error::Unknown(name.to_owned());
     let near = Offset::UTC.to_timestamp(datetime).map_err(|_| unknown())?;

@@ -66,7 +66,7 @@ struct Validator<'a> {
 }
 
 impl Place {
-    /// Everything that is wrong with this repository's own options.
+    /// Returns all problems with this repository's own options.
     pub(super) fn problems(&self) -> Vec<String> {
         let target = match self.target() {
             Ok(target) => target,

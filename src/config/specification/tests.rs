@@ -1,4 +1,4 @@
-//! Specifications as TOML: read, written and refused.
+//! Tests of reading, writing and validating cluster specs as TOML.
 
 use super::*;
 
@@ -33,7 +33,7 @@ fn every_key_is_listed() {
         assert!(specification_keys().any(|k| k == key), "{key}");
     }
     for key in specification_keys() {
-        // Whatever is wrong with this value, it is not that nobody knows the key.
+        // The value may be invalid, but the key must be known.
         let problems = read(&format!("{key} = 'x'")).err().unwrap_or_default();
         let unknown = problems.iter().any(|p| p.problem.contains("not a known key"));
         assert!(!unknown, "{key}");

@@ -1,10 +1,10 @@
-//! One table of refusals: what is changed in a valid file, and the problem that must come back.
+//! Table of invalid configurations: an edit to a valid file, and the problem that it must cause.
 
 use super::{GOOD, edited, parse};
 
 #[test]
 fn every_refusal() {
-    // What is replaced, with what, the key of the problem, and a part of its text.
+    // Old text, new text, the problem's key, and part of its message.
     let table: &[(&str, &str, &str, &str)] = &[
         // Root.
         ("control_plane = \"demo\"", "", "control_plane", "is missing"),

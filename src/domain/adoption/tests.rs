@@ -1,4 +1,4 @@
-//! Which of several data directories is the primary's, and how an adopted cluster begins.
+//! Tests of choosing the primary's data directory and of starting an adopted cluster.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ use crate::plan::tests::ended;
 use crate::record::{DataMark, MemberRecord};
 use crate::state::{CloseReason, Phase, SynchronousMode};
 
-/// A timeline 3 that began at 100 and 200.
+/// History of timeline 3, with timeline switches at LSN 100 and 200.
 fn lineage() -> Lineage {
     Lineage::root(Epoch(1)).with(Epoch(2), Lsn(100)).with(Epoch(3), Lsn(200))
 }
@@ -98,7 +98,7 @@ fn the_primary_is_proven_or_named() {
     assert_eq!(rule(&[("a", s.clone()), ("b", p.clone()), ("c", older)], None), "b");
     assert_eq!(rule(&[("a", data(Standby, 500)), ("b", p.clone())], None), "b");
     assert_eq!(rule(&[], None), "adopt.data");
-    // Not proven, and what each is refused for; the operator's word decides.
+    // Unproven cases and the rule that refuses each. Naming the member overrides them.
     let newer = Adoptable { epoch: Epoch(4), ..s.clone() };
     let elsewhere = Lineage::root(Epoch(1)).with(Epoch(3), Lsn(150));
     for (other, why) in [
@@ -145,7 +145,7 @@ fn every_member_has_to_say_what_it_holds() {
     empty.data = Data::Empty;
     leader.hears("c", empty);
     assert_eq!(check(&leader), ["a"]);
-    // Nothing is bootstrapped beside it, and it is said what is to be done.
+    // Nothing is bootstrapped beside the data, and the findings say what to do.
     let plan = leader.plan(&bench);
     assert_eq!(plan.proposal, None);
     assert!(rules(&plan).contains(&"adopt.waits"), "{plan:?}");
@@ -193,14 +193,14 @@ fn an_adopted_cluster_begins_at_its_timeline_plus_one() {
     assert_eq!(desired(bench.state(), &m("a")), wanted);
     assert!(matches!(desired(bench.state(), &m("b")), Desired::Wait { .. }));
 
-    // It is not the cluster's before its agent has recorded it.
+    // The data is not the cluster's until its agent has recorded the adoption.
     adoptable(&mut leader, "a", &data(Was::Primary, 500));
     assert_eq!(leader.plan(&bench).proposal, None);
     let mut down = ended("a", 2, false);
     leader.hears("a", down.clone());
     assert_eq!(leader.plan(&bench).proposal, None);
     down.ended = Epoch(3);
-    // An earlier life may have left as much.
+    // An earlier incarnation may have left the same ended epoch.
     leader.hears("a", down.clone());
     assert_eq!(leader.plan(&bench).proposal, None);
     down.life = bench.state().adopted.as_ref().unwrap().life;
@@ -214,7 +214,7 @@ fn an_adopted_cluster_begins_at_its_timeline_plus_one() {
     let tenure = bench.state().tenure.clone().unwrap();
     assert_eq!(tenure.closed.map(|c| c.reason), Some(CloseReason::Initial));
 
-    // Only who has the primary's data is enough for the first grant, and its timeline is the next.
+    // The first grant needs the member with the primary's data, and is for the next timeline.
     let with =
         |s: crate::observation::Sealed| crate::observation::Sealed { lineage: lineage(), ..s };
     let standby = grant(&bench, "b", vec![with(sealed("b", 4, 3, 400))], any(4, 1, "a"));
@@ -285,7 +285,7 @@ fn the_first_grant_is_above_what_an_earlier_life_knew() {
     bench.ok(Change::FinishBootstrap { member: m("a"), system_id: SYSTEM, epoch: Epoch(3) });
     assert_eq!((bench.state().epoch, bench.state().lineage.clone()), (Epoch(9), lineage()));
     let of = |s| crate::observation::Sealed { lineage: lineage(), ..s };
-    // Who held 8 in another life is no holder of this one.
+    // Holding epoch 8 in another incarnation does not count in this one.
     let old = grant(&bench, "b", vec![of(holder("b", 10, 3, 400, 8))], any(10, 1, "a"));
     assert_eq!(bench.refused(old).rule().name, "takeover.read-quorum");
     bench.ok(grant(&bench, "a", vec![of(holder("a", 10, 3, 500, 9))], any(10, 1, "b")));
@@ -347,7 +347,8 @@ fn newer_data_of_a_member_that_is_not_listed_is_not_passed_over() {
     adoptable(&mut leader, "c", &blocked);
     assert_eq!(check(&leader, None), ["adopt.ready"]);
 
-    // What it said last counts where it is silent; the operator's word decides, but not for it.
+    // The last report of an unreachable member still counts. The operator may name another member,
+    // but not that one.
     adoptable(&mut leader, "c", &data(Was::Primary, 501));
     leader.pass_ms(2_001);
     listed(&mut leader);

@@ -1,4 +1,4 @@
-//! An existing PostgreSQL comes under management.
+//! Applies the adoption of an existing PostgreSQL instance into a cluster.
 
 use quorate_types::WallMillis;
 
@@ -59,7 +59,7 @@ pub(super) fn begin(
     }
     super::spec::import(state, at, spec, &adoption.by);
     state.adopted = Some(Adopted {
-        // Clocks go back: it is above any that a member reports all the same.
+        // The clock can go backward, so also stay above every value that a member reports.
         life: at.0.max(adoption.life.saturating_add(1)),
         member: member.clone(),
         system_id: adoption.system_id,

@@ -1,4 +1,4 @@
-//! Which clusters there are.
+//! Applies the creation and removal of clusters.
 
 use quorate_types::{ClusterName, Epoch, WallMillis};
 
@@ -11,7 +11,7 @@ use crate::level::Level;
 use crate::membership::MembershipRefusal;
 use crate::state::{ClusterSpec, ClusterState, ControlState};
 
-/// The first registration of a member creates its cluster, unless the operator has removed it.
+/// Creates a cluster when its first member registers, unless an operator has removed that cluster.
 pub(super) fn come(
     state: &mut ControlState,
     at: WallMillis,
@@ -79,7 +79,8 @@ fn remove(
         return Err(Rejection::UnknownCluster { cluster: name.clone() });
     };
     expect_epoch(cluster, epoch)?;
-    // Nobody is asked here who runs; but who was granted the role and has not proved its end may.
+    // Members are not queried here. The holder of the last grant may still be running unless its
+    // stop is proven.
     if let Some(tenure) = cluster.tenure.as_ref().filter(|_| !forced)
         && !(tenure.closed.is_some() && tenure.stopped)
     {

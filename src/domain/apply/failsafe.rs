@@ -1,4 +1,4 @@
-//! What failsafe asks of a grant.
+//! Failsafe preconditions for grants and member removals.
 
 use std::collections::BTreeSet;
 
@@ -9,8 +9,9 @@ use crate::failsafe::{heard, is_lapsed, leaves_no_peer};
 use crate::membership::MembershipRefusal;
 use crate::state::{ClusterState, Tenure};
 
-/// An expiry alone says nothing of a lease that the holder's peers may have kept; and a holder that
-/// acknowledges nothing may go on answering by their promises.
+/// Checks that the failsafe promises to the old primary have lapsed. Lease expiry alone is not
+/// enough: the holder's peers may have extended the lease. A holder that can acknowledge no commits
+/// may also keep answering queries on their promises.
 pub(super) fn expect_lapsed(
     state: &ClusterState,
     tenure: &Tenure,
@@ -27,8 +28,9 @@ pub(super) fn expect_lapsed(
     }
 }
 
-/// Somebody stays who can say that the holder's peers let it go: else nobody could follow it, were it
-/// lost for good, and members that join later are no peers.
+/// Checks that a peer remains that can confirm that the primary's failsafe promises have lapsed.
+/// Otherwise no failover would be possible after a permanent loss of the primary, because members
+/// that join later are not peers.
 pub(super) fn expect_peer_left<'a>(
     state: &'a ClusterState,
     member: &'a MemberName,
@@ -43,15 +45,16 @@ pub(super) fn expect_peer_left<'a>(
     Ok(())
 }
 
-/// Nobody who is no member any more has to promise, nor does its seal count. Fewer peers are safe:
-/// who asks more of them, on an older state, has asked these as well.
+/// Removes a former member from the failsafe peers: its promise is no longer required and its seal
+/// no longer counts. Shrinking the set is safe: a primary that acts on an older state asks a
+/// superset of the remaining peers.
 pub(super) fn forget_peer(state: &mut ClusterState, member: &MemberName) {
     if let Some(tenure) = &mut state.tenure {
         tenure.peers.remove(member);
     }
 }
 
-/// Who has to promise, from a grant to `holder` on until the next.
+/// Returns the members whose failsafe promises `holder` needs, from its grant until the next one.
 pub(super) fn peers(state: &ClusterState, holder: &MemberName) -> BTreeSet<MemberName> {
     state.members.keys().filter(|m| *m != holder).cloned().collect()
 }

@@ -1,4 +1,4 @@
-//! Members that leave, and names that may come back.
+//! Applies the removal of members and the readmission of removed member names.
 
 use quorate_types::{Epoch, MemberName, WallMillis};
 
@@ -27,7 +27,7 @@ pub(super) fn change(
     }
 }
 
-/// Why a name may not register, if so.
+/// Rejects the registration of a name that was removed.
 pub(super) fn expect_not_removed(
     state: &ClusterState,
     member: &MemberName,
@@ -38,7 +38,7 @@ pub(super) fn expect_not_removed(
     }
 }
 
-/// A member that was granted an epoch is needed: it does not leave.
+/// Cancels the pending removal of a member that was granted an epoch.
 pub(super) fn keep_granted(state: &mut ClusterState, at: WallMillis, member: &MemberName) {
     if state.leaving.remove(member).is_some() {
         let why = "it became primary".to_owned();
@@ -56,7 +56,8 @@ fn begin(
     expect_free(state, member)?;
     expect_not_paused(state)?;
     expect_no_operation(state)?;
-    // Everybody is to be heard, and what everybody has is to be compared: nobody leaves before.
+    // After a recovery, every member must report and have its data compared before any may be
+    // removed.
     super::verify::expect_verified(state)?;
     if state.leaving.contains_key(member) {
         return Err(MembershipRefusal::LeavingAlready { member: member.clone() }.into());
@@ -96,7 +97,7 @@ fn finish(
         return Err(MembershipRefusal::NotLeaving { member: member.clone() }.into());
     };
     expect_removable(state, epoch, member)?;
-    // An epoch may have begun since.
+    // A new epoch may have started since the removal began.
     super::failsafe::expect_peer_left(state, member, [])?;
     let counts = state.syncs.iter().any(|c| c.members.contains(member));
     if counts && !without(Mutant::CountingMemberLeaves) {
@@ -140,7 +141,8 @@ fn permit(
     Ok(APPLIED)
 }
 
-/// An active epoch that is not the member's, others that are left, and enough of them to confirm.
+/// Checks that the epoch is active, that the member is neither the primary nor the last member, and
+/// that enough standbys remain to acknowledge commits.
 fn expect_removable(
     state: &ClusterState,
     epoch: Epoch,
@@ -166,7 +168,7 @@ fn expect_removable(
     };
     let left = state.members.keys().filter(confirms).count();
     let left = u32::try_from(left).unwrap_or(u32::MAX);
-    // Who could not confirm takes nobody's place.
+    // Removing a member that could not acknowledge commits does not reduce the quorum.
     let confirmed = state.members.get(member).is_some_and(|m| m.may_confirm(&tenure.member));
     if confirmed && left < floor {
         return Err(MembershipRefusal::WriteQuorum { member: member.clone(), left, floor }.into());

@@ -1,4 +1,4 @@
-//! Operations: how they begin, what they step through, and how they end.
+//! Applies the start, steps, scheduling, cancellation and completion of operations.
 
 use quorate_types::{Epoch, MemberName, WallMillis};
 
@@ -15,11 +15,11 @@ use crate::state::{
     Outcome, Paused, Stage,
 };
 
-/// Who asks for what, and how long it may take.
+/// Requester and deadline of an operation.
 struct Asked<'a> {
     by: &'a str,
     deadline_ms: u64,
-    /// The number under which it was scheduled.
+    /// ID of the operation, if it was scheduled.
     scheduled: Option<u64>,
 }
 
@@ -48,7 +48,7 @@ pub(super) fn change(
         Change::Resume { over, by } => {
             let Some(paused) = &state.paused else { return Err(Rejection::NotPaused) };
             if over.is_some() && *over != paused.until {
-                // Another pause by now.
+                // A different pause is in effect by now.
                 return Ok(Reply::Nothing);
             }
             state.paused = None;
@@ -107,9 +107,9 @@ fn start(
     }
 }
 
-// ---- guards ----
+// ---- preconditions ----
 
-/// The member has no job.
+/// Checks that the member exists and has no running job.
 pub(super) fn expect_free(state: &ClusterState, member: &MemberName) -> Result<(), Rejection> {
     expect_member(state, member)?;
     match state.jobs.get(member) {
@@ -126,7 +126,7 @@ fn expect_active(state: &ClusterState, epoch: Epoch) -> Result<&MemberName, Reje
     }
 }
 
-/// A free standby of the active epoch.
+/// Checks that the member is a standby of the active epoch and has no running job.
 fn expect_standby(
     state: &ClusterState,
     epoch: Epoch,
@@ -148,7 +148,7 @@ fn expect_deadline(ms: u64) -> Result<(), Rejection> {
     }
 }
 
-// ---- beginnings and ends ----
+// ---- start and completion ----
 
 fn begin(
     state: &mut ClusterState,
@@ -185,14 +185,14 @@ fn begin(
     Reply::Applied { operation: Some(id) }
 }
 
-/// Ends the leading operation under way.
+/// Completes the running cluster-wide operation.
 pub(super) fn finish(state: &mut ClusterState, at: WallMillis, outcome: Outcome) {
     if let Some(operation) = state.operation.take() {
         note_end(state, at, operation, outcome);
     }
 }
 
-/// Takes the operation of that number out of what is under way or scheduled.
+/// Removes and returns the running or scheduled operation with this ID.
 fn take(state: &mut ClusterState, id: u64) -> Option<Operation> {
     if state.operation.as_ref().is_some_and(|op| op.id == id) {
         return state.operation.take();
@@ -218,7 +218,7 @@ fn note_end(state: &mut ClusterState, at: WallMillis, operation: Operation, outc
     }
 }
 
-// ---- changes of the primary ----
+// ---- switchover, failover and restore ----
 
 fn start_switchover(
     state: &mut ClusterState,
@@ -268,7 +268,8 @@ fn start_failover(
     Ok(reply)
 }
 
-/// The epoch stays open until the member has seen that the data is there.
+/// Starts an in-place restore. The epoch stays open until the member has verified that the restored
+/// data exists.
 fn start_restore(
     state: &mut ClusterState,
     at: WallMillis,
@@ -378,8 +379,8 @@ fn next_step(
     Ok(APPLIED)
 }
 
-/// From here on the member confirms nothing, and may not be called off: it may be replacing its data
-/// at any moment.
+/// Marks a reinitialization as started. From then on the member acknowledges no commits and the
+/// operation cannot be canceled, because the member may replace its data at any moment.
 fn give_up_for_copy(state: &mut ClusterState, id: u64) -> Result<Reply, Rejection> {
     expect_active(state, state.epoch)?;
     let named = |m: &MemberName| state.syncs.iter().find(|c| c.members.contains(m)).cloned();
@@ -398,7 +399,7 @@ fn give_up_for_copy(state: &mut ClusterState, id: u64) -> Result<Reply, Rejectio
     Ok(APPLIED)
 }
 
-// ---- what begins later, and what is called off ----
+// ---- scheduling and cancellation ----
 
 fn schedule(
     state: &mut ClusterState,
@@ -429,8 +430,8 @@ fn schedule(
 
 fn cancel(state: &mut ClusterState, at: WallMillis, id: u64, by: &str) -> Result<Reply, Rejection> {
     if let Some(op) = state.operation.as_ref().filter(|op| op.id == id) {
-        // A primary that is stopping cannot be told to stay. Restored data that was granted no epoch yet
-        // gives way to what was there.
+        // A primary's shutdown cannot be reverted. A restore can be canceled until the restored
+        // data is granted an epoch: the previous data then takes over again.
         let waits = matches!(op.kind, OperationKind::RollingRestart { target: None, .. })
             || state.restoring().is_some();
         if !waits {
@@ -453,7 +454,7 @@ fn pause(
     until: Option<WallMillis>,
     by: &str,
 ) -> Result<Reply, Rejection> {
-    // It would be left half-way.
+    // Pausing would leave a running operation half done.
     expect_no_operation(state)?;
     if let Some(tenure) = state.open_tenure()
         && !matches!(tenure.stage, Stage::Active { .. })

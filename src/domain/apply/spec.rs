@@ -1,4 +1,4 @@
-//! Changes of a cluster's specification: compare-and-set on its revision.
+//! Applies changes to the cluster configuration, as compare-and-set on its revision.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use crate::specification::{
 };
 use crate::state::{ClusterSpec, ClusterState, Phase};
 
-/// A refusal of PostgreSQL, as the leader proposes to act on it.
+/// A setting that PostgreSQL rejected, for which the leader proposes a rollback.
 pub(super) struct Refused<'a> {
     pub(super) member: &'a MemberName,
     pub(super) setting: &'a str,
@@ -34,7 +34,8 @@ pub(super) fn update(
     Ok(APPLIED)
 }
 
-/// Takes what an adopted server had into the specification: checked before, and a revision like any.
+/// Stores an already validated configuration as a new revision. Also imports the settings of an
+/// adopted server.
 pub(super) fn import(state: &mut ClusterState, at: WallMillis, spec: ClusterSpec, by: &str) {
     if spec == state.spec {
         return;
@@ -46,16 +47,16 @@ pub(super) fn import(state: &mut ClusterState, at: WallMillis, spec: ClusterSpec
     record(state, at, EventKind::SpecChanged { revision, by, changes, more });
 }
 
-/// What stands against a new specification, whoever asks for it. The API asks the same for a dry
-/// run.
+/// Validates a new cluster configuration, regardless of its source. The API runs the same check for
+/// a dry run.
 pub fn check(
     state: &ClusterState,
     expect_revision: u64,
     spec: &ClusterSpec,
 ) -> Result<(), Rejection> {
     expect_current(state, expect_revision)?;
-    // Holders and the leader reckon with the same times, which no command can change for all of
-    // them at one instant: a shorter ttl on the leader than on the holder would be two primaries.
+    // Lease holders and the leader must use the same timing, and no command can change it for all
+    // of them at once. A shorter TTL on the leader than on the holder would allow two primaries.
     if spec.timing != state.spec.timing {
         return Err(Rejection::SpecFixed {
             key: "timing".to_owned(),
@@ -82,9 +83,9 @@ pub fn check(
     }
 }
 
-/// PostgreSQL of a member does not take the specification, and has gone back to the last one that
-/// worked: the cluster goes back to it as well, in what PostgreSQL reads. How commits wait, and
-/// everything else that the control plane itself follows, stays.
+/// Rolls the cluster back to the last working revision, after a member's PostgreSQL rejected the
+/// current one and reverted. Only the settings that PostgreSQL reads are rolled back. The
+/// synchronous mode and the other control plane settings stay.
 pub(super) fn roll_back(
     state: &mut ClusterState,
     at: WallMillis,
@@ -132,7 +133,7 @@ fn expect_current(state: &ClusterState, expected: u64) -> Result<(), Rejection> 
     Err(Rejection::StaleRevision { expected, actual: state.spec_revision })
 }
 
-/// The differences as histories tell them, and how many more there are.
+/// Returns the changes to list in the history, and the number of changes omitted.
 fn told(old: &ClusterSpec, new: &ClusterSpec) -> (Vec<SpecChange>, u64) {
     let all = differences(old, new);
     let more = all.len().saturating_sub(CHANGES_MAX) as u64;
@@ -148,7 +149,8 @@ fn replace(
     why: Option<String>,
 ) {
     if state.spec_history.back().is_none_or(|r| r.revision != state.spec_revision) {
-        // The one that the cluster was created with, and any of before revisions were kept.
+        // Record the current revision first if the history lacks it: it is the initial one, or
+        // predates the revision history.
         state.spec_history.push_back(SpecRevision {
             revision: state.spec_revision,
             at: state.history.front().map_or(at, |e| e.at),

@@ -1,5 +1,6 @@
-//! Every guard of `apply`: accepted once, refused by the right rule, the state untouched by a
-//! refusal. The bench checks the last, and all invariants, after every command.
+//! Tests of every precondition in `apply`: a valid command is accepted once, an invalid one is
+//! rejected by the right rule, and a rejection leaves the state unchanged. The test harness checks
+//! the last point, and all invariants, after every command.
 
 use quorate_types::{Epoch, Lsn, SystemId};
 
@@ -31,14 +32,14 @@ fn edit(change: Change, with: impl FnOnce(&mut Grant)) -> Change {
     Change::Grant(grant)
 }
 
-/// Granted to the second best.
+/// Changes the grant to name the second-best candidate.
 fn to_c(grant: &mut Grant) {
     grant.member = m("c");
     grant.guard = guard(b'c');
     reshape(grant, any(3, 1, "b"));
 }
 
-/// Another configuration under the number that is due.
+/// Replaces the grant's synchronous configuration but keeps the expected sequence number.
 fn reshape(grant: &mut Grant, sync: SyncConfig) {
     grant.sync = SyncConfig { seq: grant.sync.seq, ..sync };
 }
@@ -251,7 +252,8 @@ fn a_synchronous_configuration_is_changed_jointly() {
     bench.ok(finish(2, &both));
     assert_eq!(bench.state().syncs, [new]);
 
-    // There and back again makes another list, so nothing old fits it.
+    // Changing the configuration and back gives new sequence numbers, so stale commands do not
+    // match.
     for config in [any(2, 1, "b c"), any(2, 1, "b")] {
         let now = bench.state().syncs.clone();
         let to = numbered(&bench, config);
@@ -377,7 +379,7 @@ fn promotions_that_fail_in_a_row_do_not_pile_configurations_up() {
         let (to, other) = if epoch % 2 == 0 { ("b", "c") } else { ("c", "b") };
         let evidence = vec![sealed("b", epoch, 2, 300), sealed("c", epoch, 2, 300)];
         let mut change = grant(&bench, to, evidence, any(epoch, 1, other));
-        // The best of two that are equal is the first by name, unless the wish says otherwise.
+        // Ties go to the first name unless there is a preferred candidate.
         if to == "c" {
             change = edit(change, |g| g.evidence[1].lsn = Lsn(301));
         }

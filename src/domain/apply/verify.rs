@@ -1,4 +1,5 @@
-//! Rules while the state of a cluster is not proven to be the newest: see `domain::rescue`.
+//! Rules that apply after a control plane recovery, until the cluster's state is proven to be the
+//! latest. See `domain::rescue`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +11,7 @@ use crate::event::EventKind;
 use crate::rescue::UNSEEN_EPOCHS;
 use crate::state::{CloseReason, Closed, ClusterState, Outcome, Phase, Stage, Tenure};
 
-/// Nothing that needs the newest state is done before it is proven to be that.
+/// Rejects commands that need the latest state while the state is unverified.
 pub(super) fn expect_verified(state: &ClusterState) -> Result<(), Rejection> {
     match &state.verify {
         Some(_) => Err(Rejection::Unverified { missing: state.to_be_heard().cloned().collect() }),
@@ -18,7 +19,7 @@ pub(super) fn expect_verified(state: &ClusterState) -> Result<(), Rejection> {
     }
 }
 
-/// Nothing is granted before the epoch is above all that members know.
+/// Rejects a grant until the epoch has been raised above every epoch known to a member.
 pub(super) fn expect_raised(state: &ClusterState) -> Result<(), Rejection> {
     match &state.verify {
         Some(verify) if !verify.raised => expect_verified(state),
@@ -26,7 +27,8 @@ pub(super) fn expect_raised(state: &ClusterState) -> Result<(), Rejection> {
     }
 }
 
-/// Raises the epoch above all that members know, or, where there is no data yet, ends the doubt.
+/// Raises the epoch above every epoch known to a member. If the cluster has no data yet, ends the
+/// verification instead.
 pub(super) fn raise_epoch(
     state: &mut ClusterState,
     at: WallMillis,
@@ -63,8 +65,8 @@ pub(super) fn raise_epoch(
         return Ok(APPLIED);
     }
     let old = expect_closed(state, epoch)?.clone();
-    // Whoever is not heard of may have been granted epochs that nobody else knows, and so may one
-    // whose own record is gone: it answers, and does not know it.
+    // Skip extra epochs. An unreachable member may have been granted epochs that no other member
+    // knows. So may a member that lost its own record: it responds but cannot report them.
     let to = Epoch(epoch.max(highest).0.saturating_add(1).saturating_add(UNSEEN_EPOCHS));
     if to.0 >= u64::from(u32::MAX) {
         return Err(Rejection::BadSpec { why: "timelines are exhausted".to_owned() });
@@ -75,7 +77,7 @@ pub(super) fn raise_epoch(
         verify.lost.extend(missing.iter().cloned());
     }
     state.epoch = to;
-    // Nobody was granted it: no life of a guard has this number.
+    // This epoch was never granted: no guard has the all-zero ID.
     state.tenure = Some(Tenure {
         epoch: to,
         member: old.member,
@@ -92,7 +94,8 @@ pub(super) fn raise_epoch(
     Ok(APPLIED)
 }
 
-/// Members that may lead and are not in the evidence, while all are needed.
+/// Returns the promotable members that are missing from the evidence. Empty unless the state is
+/// unverified, when all of them are required.
 pub(crate) fn unproven(state: &ClusterState, evidence: &BTreeSet<&MemberName>) -> Vec<MemberName> {
     if state.verify.is_none() {
         return Vec::new();
@@ -101,7 +104,7 @@ pub(crate) fn unproven(state: &ClusterState, evidence: &BTreeSet<&MemberName>) -
     may_lead.map(|(name, _)| name).filter(|m| !evidence.contains(*m)).cloned().collect()
 }
 
-/// Ends the operation under way without success.
+/// Fails the running operation.
 pub(crate) fn abandon_operation(state: &mut ClusterState, at: WallMillis, why: &str) {
     operation::finish(state, at, Outcome::Failed { why: why.to_owned() });
 }

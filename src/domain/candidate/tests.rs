@@ -1,4 +1,4 @@
-//! Who is chosen among sealed members, and each reason against one.
+//! Tests of candidate selection among sealed members, and of each reason for rejection.
 
 use quorate_types::Epoch;
 
@@ -8,7 +8,7 @@ use crate::fixture::{Bench, any, grant, guard, holder, m, register, sealed};
 use crate::observation::Sealed;
 use crate::state::CloseReason;
 
-/// Three members, `a` was primary of epoch 2 with `ANY 1 (b c)`, which is closed.
+/// Builds a cluster of three members. Epoch 2, with primary `a` and `ANY 1 (b c)`, is closed.
 fn closed() -> Bench {
     let mut bench = Bench::active("a b c", 1);
     bench.close(CloseReason::LeaseLost, false);
@@ -25,7 +25,7 @@ fn chosen(bench: &Bench, evidence: &[Sealed], wish: Option<&str>) -> Result<Stri
 #[test]
 fn most_wal_wins_by_epoch_before_position() {
     let bench = closed();
-    // (evidence, wish, who)
+    // (evidence, preferred, expected winner)
     let table = [
         (vec![sealed("b", 3, 2, 300), sealed("c", 3, 2, 200)], None, "b"),
         (vec![sealed("b", 3, 2, 200), sealed("c", 3, 2, 300)], None, "c"),
@@ -68,7 +68,7 @@ fn without_a_read_quorum_nobody_is_chosen() {
 
 #[test]
 fn whoever_was_granted_the_epoch_covers_it_though_it_never_took_it_up() {
-    // The grant was lost on the way, or the guard that it named ended before.
+    // The grant was lost in transit, or the guard that it named exited first.
     let bench = closed();
     assert_eq!(chosen(&bench, &[sealed("a", 3, 2, 300)], None), Ok("a".to_owned()));
     let more = [sealed("a", 3, 2, 300), sealed("b", 3, 2, 301)];
@@ -78,16 +78,16 @@ fn whoever_was_granted_the_epoch_covers_it_though_it_never_took_it_up() {
 #[test]
 fn wal_of_an_unrecorded_promotion_counts_with_whoever_was_granted_more_on_it() {
     let mut bench = closed();
-    // b is promoted to epoch 3, which is closed before anybody records that.
+    // b is promoted in epoch 3, which is closed before the promotion is recorded.
     let quorum = vec![sealed("b", 3, 2, 300), sealed("c", 3, 2, 300)];
     bench.ok(grant(&bench, "b", quorum, any(3, 1, "c")));
     bench.close(CloseReason::LeaseLost, false);
     assert_eq!(chosen(&bench, &[holder("b", 4, 3, 310, 3)], None), Ok("b".to_owned()));
-    // It accepts epoch 4, and is lost before it is promoted again.
+    // b accepts epoch 4 and is lost before it is promoted again.
     bench.ok(grant(&bench, "b", vec![holder("b", 4, 3, 310, 3)], any(4, 1, "c")));
     bench.close(CloseReason::LeaseLost, false);
     assert_eq!(chosen(&bench, &[holder("b", 5, 3, 310, 4)], None), Ok("b".to_owned()));
-    // Nobody else has such WAL.
+    // Only the holder of that epoch can have such WAL.
     for held in [0, 2] {
         let refusal = chosen(&bench, &[holder("b", 5, 3, 310, held)], None);
         assert!(refusal.is_err(), "{held}: {refusal:?}");
@@ -110,10 +110,10 @@ fn evidence_that_does_not_count_is_refused() {
             Err(Refusal::BadEvidence { why: said, .. }) => assert!(said.contains(why), "{said}"),
             other => panic!("{evidence:?}: {other:?}"),
         }
-        // The operator overrides the read quorum alone.
+        // Accepting data loss overrides only the read quorum.
         assert!(choose(bench.state(), &evidence, None, Proof::Waived).is_err());
     }
-    // It was tagged before the primary was lost.
+    // c was tagged before the primary was lost.
     let mut state = bench.state().clone();
     state.members.get_mut(&m("c")).expect("a member").tags.nofailover = true;
     let refusal = choose(&state, &[b, sealed("c", 3, 2, 300)], None, Proof::Quorum).unwrap_err();

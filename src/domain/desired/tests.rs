@@ -1,4 +1,4 @@
-//! What the agreed state asks of each member, at each point of a cluster's life.
+//! Tests of each member's desired state in every phase of a cluster's life cycle.
 
 use quorate_types::{Epoch, NodeName};
 
@@ -78,9 +78,9 @@ fn whom_a_follower_is_tagged_to_take_wal_and_copies_from() {
         (&[], ["", "", ""]),
         (&[("c", "b"), ("d", "c")], ["", "b", "c"]),
         (&[("c", "a"), ("d", "x")], ["", "", ""]),
-        // A chain that comes back is none, and neither is one that leads into it.
+        // A cycle is ignored, and so is a chain that leads into one.
         (&[("b", "c"), ("c", "b"), ("d", "c")], ["", "", ""]),
-        // One that leads to the primary ends there, whatever that is tagged with.
+        // A chain ends at the primary, whatever the primary's own tag says.
         (&[("a", "d"), ("d", "c"), ("c", "a")], ["", "", "c"]),
         (&[("b", "d"), ("a", "b")], ["d", "", ""]),
     ];
@@ -116,7 +116,7 @@ fn a_name_that_is_bound_to_another_node_is_not_this_nodes_member() {
         let home = format!("node-{name}");
         assert_eq!(on(&bench, name, &home), desired(bench.state(), &m(name)), "{name}");
     }
-    // Neither follows under the other's slot name, nor leads.
+    // The old node neither streams under the registered member's slot name nor becomes primary.
     assert_eq!(on(&bench, "b", "node-old"), Desired::Removed);
     assert_eq!(on(&bench, "a", "node-old"), Desired::Removed);
     bench.close(CloseReason::Crashed, true);

@@ -1,4 +1,4 @@
-//! Alarms that hold, and what to do about each.
+//! Doctor checks for active alarms, with a hint for each alarm code.
 
 use std::time::Duration;
 
@@ -8,7 +8,8 @@ use super::remedy::remedy;
 use super::{Diagnosis, Patient, Severity};
 use crate::alarm::{Alarm, AlarmCode, bounded};
 
-/// Alarms of members that report are theirs; of others those that were agreed on last.
+/// Reports each member's alarms: from its report if that is recent, otherwise from the replicated
+/// state.
 pub(super) fn alarms(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
     for name in p.state.members.keys() {
         let own = p.report_of(name).map(|o| o.report.alarms.as_slice());
@@ -16,9 +17,9 @@ pub(super) fn alarms(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
         for alarm in own.or(agreed).unwrap_or_default() {
             let room = matches!(alarm.code, AlarmCode::SpaceLow | AlarmCode::SpaceCritical);
             match alarm.code {
-                // Whether they wait now is asked of those who know.
+                // Checked separately, against the live status.
                 AlarmCode::CommitsWait => {}
-                // Room has a check of its own, with numbers.
+                // Disk space has its own check, which includes the numbers.
                 _ if room && p.report_of(name).is_some_and(|o| o.report.disks.data.is_some()) => {}
                 _ => found.push(diagnosis(p, name, alarm)),
             }
@@ -26,7 +27,7 @@ pub(super) fn alarms(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
     }
 }
 
-/// Whether commits wait, which the leader alone can tell.
+/// Reports waiting commits, which only the leader can detect.
 pub(super) fn commits(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
     let Some(primary) = p.primary() else { return };
     let alarm = p.present().commits_wait(primary, Duration::ZERO);
@@ -39,10 +40,10 @@ fn diagnosis(p: &Patient<'_>, name: &MemberName, alarm: &Alarm) -> Diagnosis {
     Diagnosis { severity: severity(alarm.code), ..one }.of(name, p.state)
 }
 
-/// Where the alarm names the way out.
+/// Hint for alarms whose text already names the fix.
 const DO_IT: &str = "do what the alarm says";
 
-/// What to do about an alarm of a member.
+/// Returns the hint for a member's alarm.
 fn alarm_todo(p: &Patient<'_>, name: &MemberName, alarm: &Alarm) -> String {
     if alarm.code == AlarmCode::PendingRestart
         && let Some(observed) = p.report_of(name)
@@ -159,7 +160,8 @@ fn todo(code: AlarmCode) -> &'static str {
             "look on that node for what it waits for: a disk, a file, or log that is gone. If it cannot \
              be had, `hactl reinit` copies a standby anew, and keeps the old data aside"
         }
-        // Weakened commits, logical slots, changed settings: the alarm names the command.
+        // Weakened commit durability, logical slots, changed settings: the alarm text names the
+        // command.
         _ => DO_IT,
     }
 }

@@ -1,4 +1,4 @@
-//! Whether the cluster could be restored, also after the loss of all nodes.
+//! Doctor checks that the cluster can be restored, even after the loss of all nodes.
 
 use std::time::Duration;
 
@@ -6,7 +6,8 @@ use super::{Diagnosis, Patient};
 use crate::backup::Coverage;
 use crate::glance::span;
 
-/// The log is there within seconds. After so long somebody has to look.
+/// Archive lag above which a problem is reported. WAL normally reaches the repositories within
+/// seconds.
 const BEHIND_MAX: Duration = Duration::from_secs(300);
 
 pub(super) fn coverage(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
@@ -20,7 +21,7 @@ pub(super) fn coverage(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
             "wait for the first one where backups were set up just now, or run `hactl backup now` on a node",
         ));
     }
-    // Without a primary there is nothing new.
+    // Without a primary there is no new WAL to archive.
     let late = behind.filter(|behind| *behind > BEHIND_MAX && p.primary().is_some());
     if let Some(behind) = late {
         found.push(Diagnosis::problem(

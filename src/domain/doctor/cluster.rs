@@ -1,4 +1,4 @@
-//! A cluster as a whole.
+//! Doctor checks of a cluster as a whole.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::readiness::PROMOTION_FAILED;
 use crate::standby::StandbyCluster;
 use crate::state::{Member, Phase, Stage, SynchronousMode};
 
-/// A takeover that waits longer than this for a lease to end is slower than most people want.
+/// Failover wait for lease expiry, in milliseconds, above which a warning is reported.
 const TAKEOVER_MS_MAX: u128 = 15_000;
 
 pub(super) fn invariants(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
@@ -72,7 +72,7 @@ pub(super) fn primary(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
                 found.push(Diagnosis::warning(check, what, todo).of(member, p.state));
                 return;
             }
-            // That it says so itself is the finding `member.leads`.
+            // A primary that itself reports that it has stopped is covered by `member.leads`.
             Primary::Open(_) | Primary::Ended(_) | Primary::None => return,
         },
     };
@@ -155,7 +155,7 @@ pub(super) fn synchronous(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
     }
 }
 
-/// Whether it could take over now, as far as is known.
+/// Whether the member could be promoted now, as far as is known.
 fn fit(p: &Patient<'_>, name: &MemberName, member: &Member) -> bool {
     let Some(observed) = p.report_of(name) else { return false };
     let counts = match &observed.report.condition {
@@ -171,7 +171,7 @@ pub(super) fn candidates(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
     let Some(primary) = p.primary() else { return };
     let others = p.state.members.iter().filter(|(name, _)| *name != primary);
     if others.clone().any(|(name, _)| p.present().hearing(name) == Hearing::Awaited) {
-        // What a new leader has not heard yet is not known to be missing.
+        // A member that has not yet reported to a new leader is not known to be down.
         return;
     }
     let all = others.clone().count();

@@ -1,4 +1,4 @@
-//! Failsafe: whether it could help, and whom it waits for.
+//! Doctor checks of failsafe mode: whether it can help, and which peers it depends on.
 
 use std::collections::BTreeSet;
 
@@ -45,8 +45,8 @@ pub(super) fn failsafe(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
     }
 }
 
-/// A controller that is lost with a member is one that failsafe cannot stand in for: the primary
-/// goes on only while all members answer.
+/// Warns about controllers that share hosts with members. Failsafe cannot cover their loss, because
+/// the primary continues only while all members respond.
 fn shared_hosts(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
     let voters = p.voters.len();
     let nodes: BTreeSet<&str> = p.state.members.values().map(|m| m.node.as_str()).collect();
@@ -58,7 +58,7 @@ fn shared_hosts(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
         nodes.contains(v.name.as_str()) || (!v.host.is_empty() && hosts.contains(&v.host))
     };
     let shared: Vec<&str> = p.voters.iter().filter(shares).map(|v| v.name.as_str()).collect();
-    // So many must be lost for the majority to be gone.
+    // Number of lost controllers at which the majority is gone.
     let too_many = voters.div_ceil(2);
     if voters > 0 && voters - shared.len() < too_many {
         found.push(Diagnosis::warning(
@@ -75,7 +75,7 @@ fn shared_hosts(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
     }
 }
 
-/// Everybody has to promise, and somebody of them has to be left for a takeover.
+/// Checks that every peer can give its promise, and that enough peers remain for a failover.
 fn peers(p: &Patient<'_>, tenure: &Tenure, found: &mut Vec<Diagnosis>) {
     for peer in &tenure.peers {
         let Some(why) = silent(p, tenure, peer) else { continue };
@@ -87,7 +87,7 @@ fn peers(p: &Patient<'_>, tenure: &Tenure, found: &mut Vec<Diagnosis>) {
     let todo = "add a member; it is a peer from the next epoch on: `hactl switchover`, or \
                 `hactl restart` of the primary, begins one";
     match tenure.peers.len() {
-        // As from before such a removal was refused.
+        // Possible in a state from before the removal of the last peer was rejected.
         0 => found.push(Diagnosis::problem(
             CHECK,
             format!(
@@ -108,7 +108,7 @@ fn peers(p: &Patient<'_>, tenure: &Tenure, found: &mut Vec<Diagnosis>) {
     }
 }
 
-/// Why this peer would not promise now, as far as is known.
+/// Returns the reason why this peer would not give its promise now, if one is known.
 fn silent(p: &Patient<'_>, tenure: &Tenure, peer: &MemberName) -> Option<String> {
     if p.state.members.get(peer).is_none_or(|m| m.agent_address.is_none()) {
         return Some(

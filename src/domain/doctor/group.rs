@@ -1,13 +1,13 @@
-//! The controllers: how many, where, and whether they follow.
+//! Doctor checks of the controllers: their number, their hosts and their Raft replication.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::Diagnosis;
 
-/// A controller that has not answered the leader for so long is silent.
+/// Time without a response to the leader after which a controller is reported as unreachable.
 const SILENT: Duration = Duration::from_secs(5);
-/// A controller that lacks so many entries of the log is behind.
+/// Number of missing Raft log entries above which a controller is reported as lagging.
 const BEHIND_ENTRIES: u64 = 1000;
 
 /// A controller that answers but accepts no entry for this long is reported.
@@ -16,17 +16,16 @@ const STALL_MAX: Duration = Duration::from_secs(10);
 /// A voter of the control plane, as the leader sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Voter {
-    /// Its node's name.
+    /// Node name.
     pub name: String,
-    /// The host of its address.
+    /// Host part of the address.
     pub host: String,
-    /// Whether it is the leader.
     pub is_leader: bool,
-    /// How long ago it answered the leader; `None` where that is not known.
+    /// Time since the last response to the leader; `None` if unknown.
     pub silent: Option<Duration>,
-    /// How many entries of the log it lacks; `None` where it was never heard of.
+    /// Number of Raft log entries that the voter lacks; `None` if it never responded.
     pub lag_entries: Option<u64>,
-    /// For how long it has answered without accepting the entries it lacks.
+    /// Time for which the voter has responded without accepting the entries that it lacks.
     pub stalled: Option<Duration>,
     /// The address at which the leader contacts it.
     pub address: String,
@@ -34,7 +33,7 @@ pub struct Voter {
     pub advertised: Option<String>,
 }
 
-/// What is wrong with the controllers.
+/// Runs the checks of the controllers.
 pub fn group(voters: &[Voter]) -> Vec<Diagnosis> {
     let mut found = Vec::new();
     number(voters, &mut found);

@@ -1,4 +1,5 @@
-//! What is well for a moment, and wrong where it lasts; and a primary that does not say that it is.
+//! Doctor checks for transitional states that last too long, and for a primary that does not report
+//! itself as one.
 
 use quorate_types::WallMillis;
 
@@ -6,16 +7,17 @@ use super::{Diagnosis, Patient};
 use crate::event::EventKind;
 use crate::present::Primary;
 
-/// A change that is not through after so long, in milliseconds, waits for something.
+/// Time in milliseconds after which an unfinished change counts as stalled.
 const LONG_MS: u64 = 60_000;
 
-/// For how many seconds something holds that began at `since`, where that is long.
+/// Returns the seconds elapsed since `since`, if that is long enough to count as stalled.
 fn long(p: &Patient<'_>, since: WallMillis) -> Option<u64> {
     let ms = p.wall.0.saturating_sub(since.0);
     (ms >= LONG_MS).then_some(ms / 1000)
 }
 
-/// While two configurations are in force a commit waits for both.
+/// Reports a stalled change of the synchronous configuration. While two are in force, commits wait
+/// for both.
 pub(super) fn syncs(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
     let [oldest, _, ..] = p.state.syncs.as_slice() else { return };
     // A failover adds a configuration too.
@@ -36,7 +38,8 @@ pub(super) fn syncs(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
     ));
 }
 
-/// What the control plane calls the primary has to say so itself, also under a pause.
+/// Checks that the recorded primary also reports itself as primary, even while the cluster is
+/// paused.
 pub(super) fn leads(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
     let Primary::Ended(member) = p.present().primary() else { return };
     let what = format!(
@@ -51,7 +54,8 @@ pub(super) fn leads(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
     found.push(Diagnosis::problem("member.leads", what, todo).of(member, p.state));
 }
 
-/// Members take a new revision within seconds.
+/// Reports members that still run an old configuration revision. Members normally apply a new one
+/// within seconds.
 pub(super) fn specification(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
     let newest = p.state.spec_revision;
     let since = p.state.spec_history.back().filter(|r| r.revision == newest).map(|r| r.at);

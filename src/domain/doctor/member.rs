@@ -1,4 +1,4 @@
-//! Each member of a cluster.
+//! Doctor checks of the individual members of a cluster.
 
 use std::time::Duration;
 
@@ -13,13 +13,13 @@ use crate::present::Hearing;
 use crate::standby::StandbyCluster;
 use crate::state::Phase;
 
-/// Clocks may be so far apart, in milliseconds: histories are written with them.
+/// Maximum tolerated clock skew in milliseconds. The wall clocks timestamp the event history.
 const CLOCK_MS_MAX: u64 = 2_000;
 
 /// Replay lag above which a member of a standby cluster is reported, in milliseconds.
 const STANDBY_LAG_MS_MAX: u64 = 300_000;
 
-/// The members of a standby cluster.
+/// Checks WAL replay on the members of a standby cluster.
 fn replays(p: &Patient<'_>, standby: &StandbyCluster<'_>, found: &mut Vec<Diagnosis>) {
     let check = "member.follows";
     for name in p.state.members.keys().filter(|name| p.report_of(name).is_some()) {
@@ -52,7 +52,7 @@ fn replays(p: &Patient<'_>, standby: &StandbyCluster<'_>, found: &mut Vec<Diagno
 pub(super) fn reports(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
     for (name, member) in &p.state.members {
         let what = match p.present().hearing(name) {
-            // A leader that was elected a moment ago has yet to hear of it.
+            // The member has not had time to report to a newly elected leader.
             Hearing::Reports | Hearing::Awaited => continue,
             Hearing::Never => format!("{name} has not been heard of since the leader's election"),
             Hearing::Silent(age) => format!("{name} has been silent for {} s", age.as_secs()),
@@ -70,7 +70,7 @@ pub(super) fn follows(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
     if let Some(standby) = StandbyCluster::of(&p.present()) {
         return replays(p, &standby, found);
     }
-    // Without a primary there is nobody to follow, which is another finding.
+    // Without a primary there is nothing to stream from. Another check reports that.
     let Some(primary) = p.primary() else { return };
     let log = "see PostgreSQL's log and hanode's on its node";
     let ends = |o: &Observed| o.report.problems.iter().any(|text| text.starts_with(HAS_ENDED));
@@ -110,7 +110,7 @@ pub(super) fn follows(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
                 format!("{name} still runs as primary of epoch {}", view.epoch),
                 "wait a few seconds: it is being ended; see hanode's log there if that lasts",
             ),
-            // It would never be over.
+            // In a crash loop, waiting for the start would not help.
             Condition::Starting | Condition::Down if ends(observed) => (
                 format!("PostgreSQL of {name} ends whenever it is started"),
                 "mend the reason that the member gives; hanode starts it again",
@@ -159,7 +159,8 @@ pub(super) fn fencing(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
     }
 }
 
-/// Nothing is decided by wall clocks; only histories are written with them.
+/// Reports clock skew. No decision depends on the wall clocks; they only timestamp the event
+/// history.
 pub(super) fn clock(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
     for name in p.state.members.keys() {
         let Some(observed) = p.report_of(name) else { continue };
@@ -226,7 +227,7 @@ pub(super) fn configuration(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
 pub(super) fn problems(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
     for name in p.state.members.keys() {
         let Some(observed) = p.report_of(name) else { continue };
-        // What an alarm says as well is said there.
+        // Skip problems that an alarm already reports.
         let alarms = &observed.report.alarms;
         let other = |text: &&String| {
             !text.starts_with(CONFIGURATION_DIFFERS) && !alarms.iter().any(|a| a.text == **text)

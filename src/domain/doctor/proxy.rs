@@ -1,6 +1,6 @@
 //! Access rules that are unsafe in combination with a proxy.
 
-// Of `core`: addresses, and no sockets.
+// From `core`: address types only, no sockets.
 use core::net::{IpAddr, Ipv4Addr};
 
 use super::{Diagnosis, Patient};
@@ -24,9 +24,9 @@ enum Coverage {
     Yes,
 }
 
-/// What is known of a proxy's host.
+/// Known facts about a proxy's host.
 struct ProxyHost<'a> {
-    /// Its IP address or host name, if it is a member's or a controller's.
+    /// IP address or host name, if the proxy shares a node with a member or a controller.
     host: Option<&'a str>,
     has_member: bool,
 }
@@ -89,7 +89,7 @@ impl<'a> ProxyHost<'a> {
         Self { host, has_member: member.is_some() }
     }
 
-    /// The source address of its connections, if the configuration shows it.
+    /// Returns the source address of the proxy's connections, if the configuration shows it.
     fn address(&self) -> Option<IpAddr> {
         match self.host? {
             "localhost" => Some(Ipv4Addr::LOCALHOST.into()),
@@ -117,7 +117,7 @@ impl HostRule {
         self.fields.last().map_or("", String::as_str)
     }
 
-    /// Whether this rule takes every connection that `later` would, as far as type, database and user go.
+    /// Whether this rule matches every connection that `later` would, by type, database and user.
     fn precludes(&self, later: &Self) -> bool {
         let (own, later) = (&self.fields, &later.fields);
         let replicates = later[1].split(',').any(|database| database == "replication");

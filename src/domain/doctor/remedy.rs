@@ -1,4 +1,4 @@
-//! What to do about what PostgreSQL said, by its SQLSTATE (PostgreSQL manual, appendix A).
+//! Hints for PostgreSQL errors, by SQLSTATE (PostgreSQL manual, appendix A).
 
 /// Advice for a database that approaches or has reached the wraparound stop.
 pub(super) const WRAPAROUND: &str = "on the primary, end what holds back freezing (see pg_prepared_xacts, backend_xmin in \
@@ -26,7 +26,7 @@ fn tool_remedy(text: &str) -> Option<&'static str> {
     })
 }
 
-/// What an operator can do, where the words of a member name a code that says so.
+/// Returns a hint for an error that a member reported, if the error is recognized.
 pub fn remedy(text: &str) -> Option<&'static str> {
     if text.starts_with(crate::readiness::PROMOTION_FAILED) {
         return Some(

@@ -1,4 +1,4 @@
-//! Each check of the doctor: that it is silent where all is well, and says what is wrong.
+//! Tests that each doctor check reports its problem, and reports nothing on a healthy cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use crate::sync::SyncConfig;
 
 const NOW_MS: u64 = 50_000;
 
-/// A cluster of three in epoch 2, a its primary, and everybody reports.
+/// A cluster of three members in epoch 2, with `a` as primary and every member reporting.
 struct Case {
     state: ClusterState,
     observations: Observations,
@@ -58,12 +58,12 @@ impl Case {
     }
 
     fn hears_at(&mut self, name: &str, report: Report, at: BootTime) {
-        // The newest counts, whatever its number.
+        // Replace the report regardless of its sequence number.
         self.observations.members.remove(&m(name));
         self.observations.record(m(name), report, at);
     }
 
-    /// Changes what a member reports.
+    /// Modifies a member's report.
     fn report(&mut self, name: &str, change: impl FnOnce(&mut Report)) {
         change(Arc::make_mut(&mut self.observations.members.get_mut(&m(name)).unwrap().report));
     }
@@ -81,7 +81,7 @@ impl Case {
         examine(&Patient { name: &name, state, observations, lease_age, voters, now, wall: WALL })
     }
 
-    /// The only finding of that name.
+    /// Returns the only finding of this check.
     fn one(&self, check: &str) -> Diagnosis {
         let all = self.all();
         let mut found = all.iter().filter(|d| d.check == check).cloned();
@@ -170,7 +170,7 @@ fn no_primary_is_open_for_writes() {
     case.state.tenure.as_mut().unwrap().closed =
         Some(Closed { reason: CloseReason::LeaseLost, at: WALL });
     assert!(case.one("cluster.primary").what.contains("epoch 2 of a is closed"));
-    // What rests on a primary is not said beside that.
+    // Checks that need a primary report nothing in addition.
     assert!(case.silent("member.follows") && case.silent("cluster.candidates"));
     let empty = Bench::registered("a b", SynchronousMode::Quorum, 1);
     case.state = empty.state().clone();
@@ -346,7 +346,7 @@ fn versions_that_differ() {
     assert_eq!(case.one("cluster.versions").severity, Severity::Warning);
     case.report("b", |r| r.about.postgresql = "16.1".into());
     assert_eq!(case.one("cluster.versions").severity, Severity::Problem);
-    // Not known is not different.
+    // An unknown version is not a different version.
     case.report("b", |r| r.about = About::default());
     assert!(case.silent("cluster.versions"));
 }
@@ -415,7 +415,7 @@ fn clocks_that_are_far_apart() {
     assert!(case.one("member.clock").what.contains("60.0 s behind"));
     case.report("b", |r| r.about.wall = WallMillis(WALL.0 + 1_500));
     assert!(case.silent("member.clock"));
-    // A report is as old as it is.
+    // The age of the report is taken into account.
     let mut older = about(standby("b", 2, 500));
     older.about.wall = WallMillis(WALL.0 - 1_900);
     case.hears_at("b", older, at_ms(NOW_MS - 1_900));
@@ -461,12 +461,12 @@ fn alarms_that_hold() {
     assert_eq!(case.one("member.alarm").severity, Severity::Warning);
     case.report("b", |r| r.alarms = vec![Alarm::new(AlarmCode::ArchiveFailing, "no")]);
     assert_eq!(case.one("member.alarm").severity, Severity::Problem);
-    // Of one that is silent what was agreed on last.
+    // For an unreachable member, the alarms in the replicated state are used.
     case.observations.members.remove(&m("b"));
     assert!(case.silent("member.alarm"));
     case.state.alarms.insert(m("b"), vec![alarm]);
     assert!(case.one("member.alarm").what.contains("pending-restart"));
-    // The leader's own.
+    // The leader evaluates this alarm itself.
     case = Case::well();
     case.state.alarms.insert(m("a"), vec![Alarm::new(AlarmCode::CommitsWait, "waiting")]);
     assert!(case.silent("member.alarm"), "they do not wait any more");
@@ -489,7 +489,7 @@ fn failsafe_that_cannot_help() {
     tenure.peers = [m("b"), m("c")].into();
     assert_eq!(case.all(), []);
 
-    // A witness beside two nodes with everything: the loss of two is the loss of a member.
+    // Two controllers share nodes with members and one is a witness: losing any two loses a member.
     case.voters = voters("node-a node-b z");
     assert!(case.one(check).what.contains("2 of 3 controllers"), "{:?}", case.one(check));
     case.voters = voters("node-a y z");
@@ -554,7 +554,7 @@ fn controllers_that_do_not_follow() {
     assert!(with(ms(0), Some(2_000))[0].what.contains("2000 entries"));
     let never = with(None, None);
     assert_eq!(never[0].node.as_deref(), Some("n3"));
-    // How long ago is not known, and it has the log.
+    // The time of the last response is unknown, but the Raft log is complete.
     assert_eq!(with(None, Some(0)), []);
 
     let mut moved = voters("x y z");

@@ -1,4 +1,4 @@
-//! What an operator is told to do, and above all what not.
+//! Tests of the advice in `hactl explain`, above all that it does not suggest data loss too early.
 
 use quorate_types::{Epoch, Lsn};
 
@@ -10,7 +10,8 @@ use crate::fixture::{
 use crate::observation::Report;
 use crate::state::CloseReason;
 
-/// a, which led epoch 2 of three members, is gone, and the epoch is closed.
+/// Builds a cluster of three members that has lost `a`, the primary of epoch 2. The epoch is
+/// closed.
 fn without_primary() -> (Bench, Leader) {
     let mut bench = Bench::active("a b c", 1);
     let mut leader = Leader::new();
@@ -41,7 +42,7 @@ fn all(reasons: &[Reason]) -> String {
     reasons.iter().map(|r| format!("{}: {} [{}]\n", r.rule.name, r.text, r.todo)).collect()
 }
 
-/// A standby that has not replayed all that it has.
+/// Builds the report of a standby that has not replayed all of its WAL.
 fn replays(name: &str) -> Report {
     let mut report = standby(name, 2, 500);
     let Condition::Standby(view) = &mut report.condition else { panic!() };
@@ -109,7 +110,7 @@ fn a_well_cluster_is_settled_and_one_that_waits_is_not() {
     let well = reasons(&bench, &mut leader);
     assert_eq!(well.iter().map(|r| r.rule.name).collect::<Vec<_>>(), ["settled"]);
 
-    // For longer than it takes to connect anew.
+    // Longer than a reconnect takes.
     leader.pass_ms(1_500);
     leader.hears("a", primary("a", 2, "", Some(&[])));
     leader.hears("b", replays("b")).hears("c", replays("c"));

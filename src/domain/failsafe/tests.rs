@@ -1,4 +1,4 @@
-//! The rules of failsafe, one by one.
+//! Tests of the individual failsafe rules.
 
 use std::collections::BTreeSet;
 
@@ -20,8 +20,8 @@ use crate::reconcile::{Action, Local, Process, reconcile};
 use crate::record::MemberRecord;
 use crate::state::{CloseReason, ClusterSpec, ClusterState, SynchronousMode, Tenure};
 
-/// `a` is active in epoch 2, which was granted with failsafe, and `ANY 2 (b c)`: one of them is a
-/// read quorum.
+/// Builds a cluster in which `a` is active in epoch 2, granted with failsafe and `ANY 2 (b c)`.
+/// Either standby alone is a read quorum.
 fn bench() -> Bench {
     active("a b c", true)
 }
@@ -70,7 +70,7 @@ fn lapsed(state: &ClusterState, tenure: &Tenure, evidence: &[Sealed]) -> bool {
     is_lapsed(state, tenure, &heard(evidence, &Witnesses::new()))
 }
 
-/// `b` is sealed for epoch 3 with all of epoch 2.
+/// Evidence of `b`, sealed for epoch 3 with all WAL of epoch 2.
 fn sealed_b() -> Sealed {
     let lineage = crate::lineage::Lineage::root(Epoch(1)).with(Epoch(2), quorate_types::Lsn(200));
     Sealed { lineage, ..sealed("b", 3, 2, 500) }
@@ -86,7 +86,7 @@ fn the_grant_fixes_failsafe_and_its_peers() {
     assert_eq!(bench.state().tenure.as_ref().unwrap().peers, names("b c"), "fixed for the epoch");
     let off = active("a b c", false);
     assert!(!off.state().tenure.as_ref().unwrap().failsafe);
-    // Nobody could be asked, and nobody's seal could end it.
+    // A lone member has no peer to ask, and no peer whose seal could end failsafe.
     let alone = active("a", true);
     assert!(!alone.state().tenure.as_ref().unwrap().failsafe);
 }
@@ -173,7 +173,7 @@ fn a_promise_outlasts_the_lease_by_any_clocks() {
     abstention.promise(&question(), at_ms(10_000));
     let until = abstention.until(Some(bench.state()));
     assert_eq!(until, at_ms(10_000).plus(Timing::default().takeover_wait()));
-    // An older question takes nothing back.
+    // An older request does not shorten the abstention.
     abstention.promise(&question(), at_ms(9_000));
     assert_eq!(abstention.until(Some(bench.state())), until);
 }
@@ -232,7 +232,7 @@ fn an_expiry_alone_follows_no_epoch_that_peers_may_keep() {
         expect_syncs: bench.state().syncs.clone(),
     });
     bench.close(CloseReason::LeaseLost, false);
-    // The one that joined later is a read quorum, and was never asked.
+    // d joined later: it is a read quorum, but was never asked to promise.
     let d = Sealed { member: m("d"), guard: guard(b'd'), ..sealed_b() };
     let late = grant(&bench, "d", vec![d.clone()], any(3, 1, "b"));
     let refused = bench.refused(late);
@@ -241,7 +241,7 @@ fn an_expiry_alone_follows_no_epoch_that_peers_may_keep() {
         matches!(&refused, Rejection::FailsafePeers { peers, .. } if *peers == [m("b"), m("c")])
     );
     assert!(refused.to_string().contains("b, c"), "{refused}");
-    // The operator's word is about data, not about who runs.
+    // Accepting data loss says nothing about whether the old primary still runs.
     bench.ok(Change::StartFailover {
         expect_epoch: Epoch(2),
         target: None,
@@ -253,11 +253,11 @@ fn an_expiry_alone_follows_no_epoch_that_peers_may_keep() {
         g.accept_data_loss = bench.state().operation.as_ref().map(|op| op.id);
     }
     assert_eq!(bench.refused(waived).rule().name, "failsafe.peer-sealed");
-    // A sealed peer has not promised for a window, and never will again.
+    // A sealed peer's last promise has lapsed, and it will not promise again.
     let mut more = bench.clone();
     let evidence = vec![sealed_b(), d.clone()];
     more.ok(grant(&more, "b", evidence, any(3, 1, "c")));
-    // A proven stop needs none of it.
+    // A proven stop needs no sealed peer.
     bench.ok(Change::RecordStop { expect_epoch: Epoch(2) });
     bench.ok(grant(&bench, "d", vec![d], any(3, 1, "b")));
 }
@@ -333,7 +333,7 @@ fn nobody_accepts_an_epoch_while_it_stands_back() {
     assert!(matches!(waits, Action::Nothing { .. }), "{waits:?}");
     let goes = reconcile(&m("b"), &wanted, &local, at_ms(5_000));
     assert_eq!(goes, Action::Accept { epoch: Epoch(3) });
-    // It may be sealed meanwhile.
+    // The member may still be sealed while it abstains.
     local.process = Process::Sealed { promise: Epoch(3), position: None };
     let seals = reconcile(&m("b"), &wanted, &local, at_ms(4_999));
     assert_eq!(seals, Action::Seal { promise: Epoch(3) });
@@ -360,7 +360,8 @@ fn a_member_that_is_removed_is_no_peer_any_more() {
     assert_eq!(bench.state().tenure.as_ref().unwrap().peers, names("b"));
 }
 
-/// A control plane that was recovered by hand may not know the newest epoch, nor that it has failsafe.
+/// A manually recovered control plane may not know the newest epoch, or that it was granted with
+/// failsafe.
 #[test]
 fn an_old_state_takes_its_newest_epoch_for_one_with_failsafe() {
     let mut bench = active("a b c", false);
@@ -371,13 +372,13 @@ fn an_old_state_takes_its_newest_epoch_for_one_with_failsafe() {
     assert_eq!((tenure.failsafe, &tenure.peers), (true, &names("b c")));
     assert!(!lapsed(&state, &tenure, &[sealed("d", 3, 2, 100)]));
     assert!(lapsed(&state, &tenure, &[sealed("c", 3, 2, 100)]));
-    // All who could know are stated to be gone for ever.
+    // The operator declared the holder and all peers permanently lost.
     let lost = names("a b c");
     state.verify = Some(crate::rescue::Verify { raised: true, lost, complete: true });
     assert!(lapsed(&state, &tenure, &[sealed("d", 3, 2, 100)]));
     state.verify = Some(crate::rescue::Verify { raised: true, lost: names("a b"), complete: true });
     assert!(!lapsed(&state, &tenure, &[sealed("d", 3, 2, 100)]));
-    // Of before there were peers.
+    // A state from before peers were recorded.
     state.tenure.as_mut().unwrap().peers.clear();
     super::doubt(&mut state);
     assert_eq!(state.tenure.unwrap().peers, names("b c d"));

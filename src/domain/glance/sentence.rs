@@ -1,4 +1,4 @@
-//! The sentence, and how urgent it is.
+//! Builds the summary sentence of a cluster and rates its urgency.
 
 use std::time::Duration;
 
@@ -12,10 +12,11 @@ use crate::present::{BLINK, Primary};
 use crate::standby::StandbyCluster;
 use crate::state::{ClusterState, Phase, Stage, Tenure};
 
-/// A change of primary is no trouble for so long. One that waits for an old lease takes four seconds.
+/// Time after which an unfinished failover counts as an outage. One that waits for the old lease
+/// takes four seconds.
 const TAKEOVER: Duration = Duration::from_secs(10);
 
-/// How a cluster is, as its leader sees it. `findings` are what its planner said last.
+/// Summarizes a cluster as the leader sees it. `findings` are the planner's latest.
 pub fn glance(p: &Patient<'_>, findings: &[Finding]) -> Glance {
     let mut glance = match &p.state.phase {
         Phase::Running => running(p, findings),
@@ -28,7 +29,7 @@ pub fn glance(p: &Patient<'_>, findings: &[Finding]) -> Glance {
     glance
 }
 
-/// The same for a node that knows of no leader: what was agreed on last.
+/// Summarizes a cluster from the last replicated state alone, for a node that knows of no leader.
 pub fn agreed(state: &ClusterState) -> Glance {
     match (&state.phase, state.active_primary()) {
         (Phase::Running, Some(primary)) => Glance::new(
@@ -45,7 +46,8 @@ pub fn agreed(state: &ClusterState) -> Glance {
     }
 }
 
-/// A standby cluster is well while it follows a primary and the doctor finds no problem.
+/// Summarizes a standby cluster. It is healthy while it follows a primary and the doctor finds no
+/// problem.
 fn standby(p: &Patient<'_>) -> Option<Glance> {
     let standby = StandbyCluster::of(&p.present())?;
     let is_ill = doctor::cluster(p).iter().any(|d| d.severity == Severity::Problem);
@@ -57,7 +59,7 @@ fn standby(p: &Patient<'_>) -> Option<Glance> {
     Some(Glance::new(standing, format!("A {}", standby.summary())))
 }
 
-/// Before there is data.
+/// Summarizes a cluster that has no data yet.
 fn agreed_phase(state: &ClusterState) -> Glance {
     match &state.phase {
         Phase::AwaitingMembers => {
@@ -97,7 +99,7 @@ fn running(p: &Patient<'_>, findings: &[Finding]) -> Glance {
     }
 }
 
-/// The way from one primary to the next.
+/// Summarizes a failover or switchover in progress.
 fn takes_over(p: &Patient<'_>, tenure: &Tenure, findings: &[Finding]) -> Glance {
     let last = takeovers(p.state).into_iter().next().filter(|t| t.active_ms.is_none());
     let began = last.map(|t| t.begun).or(tenure.closed.as_ref().map(|c| c.at));
@@ -119,13 +121,13 @@ fn takes_over(p: &Patient<'_>, tenure: &Tenure, findings: &[Finding]) -> Glance 
     Glance::new(standing, format!("{head}: {what}"))
 }
 
-/// What a closed epoch waits for.
+/// Describes what the grant after a closed epoch waits for.
 fn next_step(p: &Patient<'_>, tenure: &Tenure, findings: &[Finding]) -> String {
     let runs = |finding: &Finding| match finding {
         Finding::AwaitingExpiry { member, remaining } => Some((member.clone(), *remaining)),
         _ => None,
     };
-    // The planner looks now and then; the clock goes on.
+    // The planner runs only periodically, so recompute the remaining time.
     let since = p.lease_age.unwrap_or_else(|| p.present().watched());
     let left = p.state.spec.timing.takeover_wait().saturating_sub(since);
     match findings.iter().find_map(runs) {
@@ -158,7 +160,7 @@ fn next_step(p: &Patient<'_>, tenure: &Tenure, findings: &[Finding]) -> String {
 
 fn open(p: &Patient<'_>, member: &MemberName) -> Glance {
     let present = p.present();
-    // Each change of the synchronous standbys makes their connections anew.
+    // Standbys reconnect briefly at every change of the synchronous configuration.
     if present.commits_wait(member, BLINK).is_some() {
         let text = format!("{member} is primary, and commits wait for a standby");
         return Glance::new(Standing::Stopped, text);
@@ -184,7 +186,7 @@ fn open(p: &Patient<'_>, member: &MemberName) -> Glance {
     Glance::new(standing, format!("{member} takes writes; {confirm}{survives}"))
 }
 
-/// Who confirms commits; `None` where nobody could.
+/// Describes the standbys that acknowledge commits; `None` if no member could.
 fn confirmations(p: &Patient<'_>, primary: &MemberName) -> Option<String> {
     let others =
         p.state.members.iter().filter(|(name, m)| *name != primary && m.may_confirm(primary));
@@ -211,7 +213,7 @@ fn number(n: usize) -> String {
     WORDS.get(n).map_or_else(|| n.to_string(), |word| (*word).to_owned())
 }
 
-/// A time as people say it.
+/// Formats a duration for display, in a single unit.
 pub(crate) fn span(time: Duration) -> String {
     match time.as_secs() {
         0..10 => format!("{:.1} s", time.as_secs_f64()),

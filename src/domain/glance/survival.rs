@@ -1,4 +1,4 @@
-//! How many nodes a cluster may lose and still take writes.
+//! Fault tolerance: how many nodes a cluster can lose and still accept writes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,15 +7,15 @@ use quorate_types::MemberName;
 
 use crate::doctor::Patient;
 
-/// A controller that has not answered for so long counts as lost.
+/// Time without a response after which a controller counts as lost.
 const SILENT: Duration = Duration::from_secs(5);
-/// More losses than these are not looked for: there are as many combinations as their binomials.
+/// Maximum number of simultaneous losses examined. The number of combinations grows binomially.
 const LOSSES_MAX: usize = 3;
-/// Of more nodes only the loss of one is looked for.
+/// With more nodes than this, only single losses are examined.
 const NODES_MAX: usize = 12;
 
-/// How many nodes may be lost, whichever they are, so that the cluster still takes writes and no
-/// acknowledged commit is missing. At most three are looked for.
+/// Returns how many arbitrary nodes can be lost while the cluster still accepts writes and loses no
+/// acknowledged commit. The result is at most three.
 pub fn losses_survived(p: &Patient<'_>) -> usize {
     let members = p.state.members.values().map(|m| m.node.as_str());
     let nodes: BTreeSet<&str> = members.chain(p.voters.iter().map(|v| v.name.as_str())).collect();
@@ -25,7 +25,7 @@ pub fn losses_survived(p: &Patient<'_>) -> usize {
     (1..=most.min(nodes.len())).take_while(holds).last().unwrap_or(0)
 }
 
-/// Whether `holds` is true of every choice of `more` from `nodes`, beside those already chosen.
+/// Whether `holds` is true for every way to extend `chosen` by `more` of `nodes`.
 fn all<'a>(
     nodes: &[&'a str],
     more: usize,
@@ -62,12 +62,12 @@ fn survives(p: &Patient<'_>, lost: &[&str]) -> bool {
         return left >= p.state.spec.write_quorum_min as usize;
     }
     match w {
-        // Without confirmations nothing is proven, unless the operator allows some loss.
+        // Without synchronous standbys no failover is proven safe, so one needs `max_lag_bytes`.
         0 => {
             let able = p.state.members.iter().filter(|(_, m)| m.may_lead());
             p.state.spec.max_lag_bytes.is_some() && able.into_iter().any(|(name, _)| follows(name))
         }
-        // What the primary acknowledged is on one of any so many members.
+        // Any N - W + 1 synchronous standbys include one with every acknowledged commit.
         w => left > 0 && left + w > sync.members.len(),
     }
 }

@@ -1,47 +1,47 @@
-//! Changes of primary, put together from the events of a history.
+//! Reconstructs failovers and switchovers, with the timing of their phases, from the event history.
 
 use quorate_types::{Epoch, MemberName, WallMillis};
 
 use crate::event::EventKind;
 use crate::state::{CloseReason, ClusterState, OperationKind};
 
-/// How many are told, from the newest back.
+/// Maximum number of records returned, newest first.
 pub const TAKEOVERS_MAX: usize = 12;
 
-/// From the end of one leadership to the first write of the next. Times count from `begun`, in
-/// milliseconds by the wall clocks of the leaders: for people.
+/// One failover or switchover, from the close of an epoch until the next primary accepts writes.
+/// Offsets are in milliseconds from the close, by the leaders' wall clocks, and are for display
+/// only.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Takeover {
-    /// The epoch that ended.
+    /// The epoch that was closed.
     pub closed: Epoch,
-    /// Whose it was.
+    /// The old primary.
     pub from: MemberName,
-    /// Why it ended.
     pub reason: CloseReason,
-    /// Who asked for it; empty where nobody did.
+    /// The requester; empty for an automatic failover.
     pub by: String,
     /// When the epoch was closed.
     pub begun: WallMillis,
-    /// For how long before that the old primary was on its way out: since somebody asked for a change, or
-    /// since it last renewed its lease.
+    /// Time before the close during which the old primary was already stepping down: since the
+    /// request, or since its last lease renewal.
     pub before_ms: Option<u64>,
-    /// When the old primary had proven that it stopped. Without it its lease had to run out.
+    /// When the old primary's stop was proven. Without that proof, its lease had to expire.
     pub stopped_ms: Option<u64>,
-    /// When the next epoch was granted. The last counts where there were several.
+    /// When the next epoch was granted. With several grants, the last one.
     pub granted_ms: Option<u64>,
-    /// To whom.
+    /// The grantee.
     pub to: Option<MemberName>,
-    /// When that member was promoted.
+    /// When the grantee was promoted.
     pub promoted_ms: Option<u64>,
-    /// When it took writes. Until then it is not over.
+    /// When the new primary opened for writes; `None` while the failover is in progress.
     pub active_ms: Option<u64>,
-    /// How many members were granted an epoch: more than one where the first did not make it.
+    /// Number of grants. More than one if a grantee failed to become active.
     pub grants: u32,
-    /// Whether it was granted though acknowledged commits may be missing.
+    /// Whether an epoch was granted although acknowledged commits may be missing.
     pub loss_accepted: bool,
 }
 
-/// The newest changes of primary, the newest first.
+/// Returns the most recent failovers and switchovers, newest first.
 pub fn takeovers(state: &ClusterState) -> Vec<Takeover> {
     let mut found: Vec<Takeover> = Vec::new();
     let mut asked: Option<(u64, WallMillis)> = None;
@@ -59,7 +59,7 @@ pub fn takeovers(state: &ClusterState) -> Vec<Takeover> {
             (EventKind::EpochClosed { closed, member, reason, stopped }, None) => {
                 let asked = asked.take().filter(|(id, _)| event.operation == Some(*id));
                 let asked = asked.map(|(_, at)| event.at.0.saturating_sub(at.0));
-                // It is closed as soon as it has been silent for so long.
+                // The epoch is closed as soon as the lease has gone unrenewed for `suspect_ms`.
                 let silent =
                     (*reason == CloseReason::LeaseLost).then_some(state.spec.timing.suspect_ms);
                 found.push(Takeover {
@@ -97,7 +97,7 @@ pub fn takeovers(state: &ClusterState) -> Vec<Takeover> {
     found
 }
 
-/// Whether the primary is on its way out from the beginning of the operation.
+/// Whether the operation makes the primary step down from its start.
 fn hands_over(kind: &OperationKind) -> bool {
     matches!(kind, OperationKind::Switchover { .. } | OperationKind::RestartPrimary { .. })
 }

@@ -14,7 +14,7 @@ use crate::state::{CloseReason, ClusterState, Paused, SynchronousMode};
 
 const NOW_MS: u64 = 50_000;
 
-/// What a leader knows.
+/// The leader's view of a cluster.
 struct Case {
     state: ClusterState,
     observations: Observations,
@@ -24,7 +24,8 @@ struct Case {
 }
 
 impl Case {
-    /// The first of these members is primary of epoch 2, the others follow, and each node votes.
+    /// The first member of `list` is primary in epoch 2, the others are standbys, and every node is
+    /// a controller.
     fn of(list: &str, w: u32) -> Self {
         let state = Bench::active(list, w).state().clone();
         let nodes = state.members.values().map(|m| m.node.to_string());

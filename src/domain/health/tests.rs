@@ -1,5 +1,5 @@
-//! Every rule of `health`, on a server that is played: each of its parts works, is slow, stands
-//! still, or cannot be seen, and the agent asks and looks as in production.
+//! Tests of every health rule against a simulated server. Each of its processes works, is slow, is
+//! stalled or cannot be inspected, and the agent probes and samples as in production.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,28 +14,28 @@ const STEP_MS: u64 = 250;
 const ASK_EVERY_MS: u64 = 2_000;
 const LOOK_EVERY_MS: u64 = 1_000;
 const STILL_MS: u64 = 10_000;
-/// From what happens to when it is first asked for, and seen; twice, since what is seen first is
-/// what the next is compared with.
+/// Allowance for the delay until a fault is first probed and sampled. Several samples are needed,
+/// because the first is only the baseline for the next.
 const SLACK_MS: u64 = ASK_EVERY_MS + 3 * LOOK_EVERY_MS + STEP_MS;
 
-/// What a part of the server does.
+/// Simulated behavior of one server process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Part {
-    /// It answers at once.
+    /// Responds immediately.
     Works,
-    /// It does something, and never gets as far as an answer.
+    /// Makes progress but never responds.
     Slow,
-    /// It is ready to run, and gets no processor.
+    /// Is runnable but gets no CPU.
     Starved,
-    /// It was stopped.
+    /// Was stopped by a signal.
     Stopped,
-    /// It sleeps, and nothing wakes it up.
+    /// Sleeps and never wakes up.
     Asleep,
-    /// It waits for the disk, and wakes up from time to time for nothing.
+    /// Waits for the disk, with spurious wakeups.
     Throttled,
-    /// It waits for the disk.
+    /// Waits for the disk.
     Disk,
-    /// It does not answer, and cannot be looked at.
+    /// Does not respond and cannot be inspected.
     Hidden,
 }
 
@@ -47,9 +47,9 @@ struct Server {
     newborns: Vec<Part>,
     held: Part,
     writer: Part,
-    /// Whether the log on disk grows by what others write.
+    /// Whether other sessions advance the flush LSN.
     log_grows: bool,
-    /// Whether the disk finishes anything.
+    /// Whether the disk completes any writes.
     disk_lives: bool,
     exhausted: bool,
     refuses: Option<Question>,
@@ -66,7 +66,7 @@ const HEALTHY: Server = Server {
     refuses: None,
 };
 
-/// The agent and its health check, on a clock of its own.
+/// Simulated agent with its health monitor and its own clock.
 struct Bench {
     health: Health,
     now_ms: u64,
@@ -113,7 +113,7 @@ impl Bench {
         }
     }
 
-    /// Lets the server be like this for so long, or until it is given up.
+    /// Simulates `server` for `ms` milliseconds, or until it is declared failed.
     fn run(&mut self, server: &Server, ms: u64) -> &mut Self {
         let end = self.now_ms + ms;
         while self.now_ms < end && self.ended.is_none() {
@@ -196,8 +196,8 @@ const NEW: Question = Question::New;
 const HELD: Question = Question::Held;
 const WRITE: Question = Question::Write;
 
-/// A server that answers, and lets nobody in: it is given up where another member does better, and
-/// only there, else the role would go round with what is wrong everywhere.
+/// A server that responds but refuses all sessions is declared failed only if another member
+/// accepts them. Otherwise a cluster-wide fault would cause endless failovers.
 #[test]
 fn who_lets_nobody_in_is_given_up_for_another() {
     let at = |ms: u64| BootTime::from_nanos(ms * 1_000_000);
@@ -211,7 +211,7 @@ fn who_lets_nobody_in_is_given_up_for_another() {
             health.judge(at(ms))
         };
         let given_up = |verdict: &Verdict| matches!(verdict, Verdict::GiveUp { rule: NEW, .. });
-        // Once it lets somebody in, or says that it is full, all is counted anew.
+        // The timer restarts when the server accepts a session or reports that it is full.
         for (ms, answer) in [(1_000, &barred), (9_000, &Answer::Exhausted), (10_000, &barred)] {
             assert!(!given_up(&ask(answer, ms).0));
         }
@@ -230,8 +230,7 @@ fn every_rule() {
     let h = || HEALTHY.clone();
     let asleep_all =
         || Server { postmaster: Slow, newborns: vec![Asleep], held: Asleep, writer: Asleep, ..h() };
-    // What the server does, by which rule it is given up and after how long at the earliest, and
-    // the alarm that has to be there.
+    // (description, server, probe that fails it and the earliest time, expected alarm)
     type Case = (&'static str, Server, Option<(Question, u64)>, Option<AlarmCode>);
     let cases: Vec<Case> = vec![
         ("healthy", h(), None, None),
@@ -418,7 +417,7 @@ fn an_agent_that_stood_still_blames_nobody() {
     bench.run(&HEALTHY, 5_000);
     let stopped = Server { postmaster: Stopped, ..HEALTHY };
     bench.run(&stopped, 8_000);
-    // It was suspended with everything else.
+    // The agent was suspended along with everything else.
     bench.now_ms += 600_000;
     bench.run(&stopped, STEP_MS);
     assert_eq!(bench.ended, None);
@@ -491,7 +490,8 @@ fn any_server() -> impl Strategy<Value = Server> {
 }
 
 proptest! {
-    /// Whatever happens in between: a server that does something in every interval is kept.
+    /// A server that makes progress in every interval is never declared failed, whatever happens in
+    /// between.
     #[test]
     fn progress_in_every_interval_is_enough(
         phases in proptest::collection::vec((any_server(), 250u64..7_000, any::<bool>()), 1..20)
@@ -499,8 +499,8 @@ proptest! {
         let mut bench = Bench::new();
         for (server, ms, starved) in phases {
             bench.run(&server, ms);
-            // Every part moves for long enough to be looked at twice. A write moves where the log
-            // does, and that is heard on the held connection.
+            // Every process progresses long enough for two samples. The write probe progresses with
+            // the flush LSN, which the held connection reports.
             let (part, held) = if starved { (Starved, Starved) } else { (Slow, Works) };
             let moving = Server {
                 postmaster: part, newborns: vec![], held, writer: part, log_grows: true, ..server
@@ -510,7 +510,7 @@ proptest! {
         }
     }
 
-    /// Whatever came before: what stands still for good is given up in time.
+    /// A permanent stall is detected in time, whatever came before.
     #[test]
     fn what_stands_still_is_given_up(
         before in any_server(), ms in 0u64..9_000, part in 0usize..3, how in 0usize..2
@@ -524,7 +524,7 @@ proptest! {
             (0, _) => Server { postmaster: Disk, ..HEALTHY },
             (1, 0) => Server { writer: Disk, ..HEALTHY },
             (1, _) => Server { writer: Throttled, ..HEALTHY },
-            // Everything at once.
+            // All processes stall at once.
             (_, 0) => Server { postmaster: Stopped, held: Stopped, writer: Stopped, ..HEALTHY },
             (_, _) => Server { postmaster: Asleep, held: Asleep, writer: Asleep, ..HEALTHY },
         };

@@ -1,5 +1,5 @@
-//! Random commands, some made to fit the state and some not: whatever comes in whatever order,
-//! `apply` is total, a refusal changes nothing, and no invariant breaks. The bench checks all three.
+//! Property tests with random commands, valid and invalid. In any order, `apply` is total, a
+//! rejection changes nothing, and no invariant breaks. The test harness checks all three.
 
 use proptest::prelude::*;
 use quorate_types::{Epoch, Lsn, MemberName, SystemId};
@@ -14,14 +14,14 @@ use crate::sync::SyncConfig;
 
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 
-/// Numbers to build one command from.
+/// Random numbers from which one command is built.
 type Dice = (u8, u8, u8, u64, bool, bool);
 
 fn dice() -> impl Strategy<Value = Dice> {
     (0u8..40, 0u8..4, 0u8..16, 0u64..5, any_bool(9), any_bool(2))
 }
 
-/// True most of the time: `of - 1` times out of `of`.
+/// Generates `true` with a probability of `(of - 1) / of`.
 fn any_bool(of: u32) -> impl Strategy<Value = bool> {
     (0..of).prop_map(|n| n > 0)
 }
@@ -31,13 +31,13 @@ fn subset(bits: u8, without: &MemberName) -> Vec<MemberName> {
     chosen.filter(|x| x != without).collect()
 }
 
-/// Evidence that mostly fits: everybody in `bits` and `who` sealed for the next epoch.
+/// Builds mostly valid evidence: the members in `bits`, plus `who`, sealed for the next epoch.
 fn evidence(bench: &Bench, bits: u8, who: &MemberName, wal: u64) -> Vec<Sealed> {
     let epoch = bench.state().epoch;
     let holder = bench.state().tenure.as_ref().map(|t| t.member.clone());
     let mut names = subset(bits, who);
     names.push(who.clone());
-    // Mostly an epoch that was recorded: nobody but its holder has WAL of another.
+    // Prefer a recorded epoch: only its holder can have WAL of an unrecorded one.
     let recorded = |back: u64| {
         let all = &bench.state().lineage.0;
         let index = (all.len() as u64).saturating_sub(1 + back % 3);
@@ -56,7 +56,8 @@ fn evidence(bench: &Bench, bits: u8, who: &MemberName, wal: u64) -> Vec<Sealed> 
     names.into_iter().map(one).collect()
 }
 
-/// A command from dice. `fits` takes what it expects from the state; otherwise it is off by some.
+/// Builds a command from random numbers. With `fits`, its expectations match the state; otherwise
+/// they are arbitrary.
 fn change(bench: &Bench, (kind, who, bits, number, fits, flag): Dice) -> Change {
     let state = bench.state();
     let member = m(NAMES[usize::from(who)]);
@@ -155,7 +156,8 @@ proptest! {
 
 #[test]
 fn the_random_commands_reach_far() {
-    // The property says little if nearly all is refused: a fixed run must get through epochs.
+    // The property is weak if nearly everything is rejected, so a fixed run must advance through
+    // epochs.
     let mut bench = Bench::active("a b c d", 1);
     let (mut applied, mut x) = (0, 1u64);
     for _ in 0..1_500 {

@@ -1,5 +1,5 @@
-//! Members and clusters that come and go: what is refused, and why nothing that was acknowledged is
-//! lost by a removal.
+//! Tests of adding and removing members and clusters: the rejections, and that a removal loses no
+//! acknowledged commit.
 
 use quorate_types::Epoch;
 
@@ -52,7 +52,7 @@ fn finish_sync(bench: &Bench) -> Change {
     Change::FinishSyncChange { expect_epoch: Epoch(2), expect_syncs }
 }
 
-/// Out of `c` of three, where `b` is left to confirm.
+/// Builds a cluster of three from which `c` was removed, leaving `b` as the synchronous standby.
 fn without_c() -> Bench {
     let mut bench = Bench::active("a b c", 1);
     bench.ok(begin("c"));
@@ -72,7 +72,7 @@ fn who_may_not_be_removed() {
     three.ok(begin("c"));
     assert_eq!(rule(&mut three, begin("c")), "member.leaving");
     assert_eq!(rule(&mut three, finish("c")), "member.counts");
-    // The floor is 1: with both gone nobody would be left to confirm.
+    // `write_quorum_min` is 1: without both, no standby would acknowledge commits.
     assert_eq!(rule(&mut three, begin("b")), "member.write-quorum");
 
     let mut one = Bench::active("a", 0);
@@ -95,7 +95,7 @@ fn who_may_not_be_removed() {
 
 #[test]
 fn who_is_tagged_takes_nobodys_place() {
-    // With c tagged only b confirms, and c can go: it confirmed nothing.
+    // With c tagged, only b acknowledges commits, so c can be removed and b cannot.
     let mut bench = Bench::active("a b c", 1);
     bench.ok(change_sync(&bench, 1, "b"));
     bench.ok(finish_sync(&bench));
@@ -105,7 +105,8 @@ fn who_is_tagged_takes_nobodys_place() {
     bench.ok(finish("c"));
 }
 
-/// What c alone had confirmed is asked for by every takeover until a barrier has shown it on b.
+/// Every failover requires the commits that only c acknowledged, until a barrier shows that b has
+/// them.
 #[test]
 fn a_removal_loses_no_acknowledged_commit() {
     let lost_holder = |bench: &Bench, name: &str| {
@@ -152,7 +153,7 @@ fn one_that_leaves_can_stay() {
     bench.ok(begin("c"));
     bench.ok(permit("c"));
     assert!(bench.state().leaving.is_empty());
-    // It is needed: it has become primary.
+    // A member that becomes primary is no longer removed.
     bench.ok(begin("c"));
     bench.close(CloseReason::Crashed, true);
     let evidence = vec![sealed("b", 3, 2, 300), sealed("c", 3, 2, 400)];
@@ -186,7 +187,7 @@ fn the_planner_takes_it_out_of_the_quorum_first() {
 #[test]
 fn a_removal_that_cannot_succeed_is_given_up() {
     let (mut bench, mut leader) = settled("a b c", 1);
-    // b does not stream: c is the only one that confirms.
+    // b does not stream, so only c acknowledges commits.
     leader.hears("a", primary("a", 2, "c", None));
     let refused = member_removal_check(bench.state(), &leader.observed, &m("c"), leader.now);
     assert_eq!(refused.unwrap_err().rule().name, "member.others-stream");
@@ -231,7 +232,7 @@ fn a_removed_cluster_does_not_come_back_by_itself() {
     let create = || ClustersChange::Create { spec: spec("a b", QUORUM, 1), by: by() };
     assert_eq!(bench.refused(Change::Clusters(create())).rule().name, "cluster.new");
     assert_eq!(bench.refused(remove_cluster(1, false)).rule().name, "epoch.current");
-    // Without force nobody is forgotten who was granted the role and may still have it.
+    // Without force, a cluster is not removed while its last grantee may still be primary.
     assert_eq!(bench.refused(remove_cluster(2, false)).rule().name, "cluster.not-stopped");
     let mut ended = Bench::active("a b c", 1);
     ended.close(CloseReason::Crashed, false);
@@ -249,7 +250,8 @@ fn a_removed_cluster_does_not_come_back_by_itself() {
     assert_eq!(bench.refused(come).rule().name, "cluster.removed");
     bench.ok(Change::Clusters(create()));
     assert!(!bench.control.is_removed(&cluster()));
-    // Data of before is not bootstrapped beside.
+    // A member with the old cluster's data is rejected, so no new cluster is bootstrapped beside
+    // it.
     assert_eq!(
         bench.refused(register("a", "node-a", Some(SYSTEM))).rule().name,
         "data.no-bootstrap-beside"
@@ -274,7 +276,7 @@ fn only_a_fresh_report_says_that_a_member_is_down() {
     let rule = |found: NotDown| found.check().unwrap_err().rule().name;
     assert_eq!(rule(not_down(&leader)), "cluster.members-run");
     leader.pass_ms(2_001);
-    // A leader that has just begun knows as little: silence is no proof.
+    // A missing report proves nothing. A newly elected leader is in the same position.
     assert_eq!(not_down(&leader), found("", "a b c"));
     assert_eq!(rule(not_down(&leader)), "cluster.members-silent");
     for name in ["a", "b", "c"] {
@@ -305,7 +307,7 @@ fn whoever_was_removed_stops_in_order_and_stays_down() {
     }
     assert!(matches!(action(&local(Process::Down)), Action::Nothing { .. }));
     assert_eq!(action(&local(Process::Ending)), Action::ProveEnd);
-    // No longer than the lease allows.
+    // The shutdown may not outlast the lease.
     let late = Local { lease: Some(lease(5_000)), ..local(leads) };
     let (epoch, why) = (Epoch(2), EndReason::LeaseExpired);
     assert_eq!(action(&late), Action::EndEpoch { epoch, why });
@@ -317,7 +319,7 @@ fn a_member_that_came_back_is_judged_like_any_return() {
     bench.ok(permit("c"));
     bench.ok(register("c", "node-c", Some(SYSTEM)));
     bench.close(CloseReason::Crashed, true);
-    // It is in no configuration: it is neither needed nor enough.
+    // c is in no configuration, so it is neither necessary nor sufficient.
     let alone = vec![sealed("c", 3, 2, 400)];
     let refused = bench.refused(grant(&bench, "c", alone, any(3, 0, "")));
     assert_eq!(refused.rule().name, "takeover.read-quorum");

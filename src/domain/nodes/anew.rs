@@ -1,4 +1,4 @@
-//! The nodes of a new generation of the control plane.
+//! Resets the control plane membership for a new generation, after a recovery.
 
 use std::collections::BTreeMap;
 
@@ -6,11 +6,11 @@ use quorate_types::{NodeId, WallMillis};
 
 use super::{Node, Nodes};
 
-/// How many ids a lost majority may have handed out at most after the state that is recovered.
+/// Upper bound on the node IDs that a lost majority may have assigned after the recovered state.
 const UNKNOWN_IDS: u64 = 1000;
 
 impl Nodes {
-    /// Who else has or had this id, where it cannot be that of the node `name`.
+    /// Describes the other node that has or had this ID, if node `name` cannot use it.
     pub fn id_taken(&self, id: NodeId, name: &str) -> Option<String> {
         if let Some(node) = self.members.get(&id).filter(|node| node.name != name) {
             return Some(format!("node {}", node.name));
@@ -28,9 +28,9 @@ impl Nodes {
         }
     }
 
-    /// Begins anew with this one voter. All others are gone, and their ids are never used again.
-    /// Where this state is not `proven` to be the newest, ids may have been handed out that it does
-    /// not know: so many are left out.
+    /// Starts a new generation with a single voter. All other nodes are removed, and their IDs are
+    /// never reused. Unless this state is `proven` to be the newest, IDs may have been assigned
+    /// that it does not know, so a range of IDs is skipped.
     pub fn begin_anew(
         &mut self,
         id: NodeId,

@@ -1,4 +1,4 @@
-//! What a command about the nodes may change.
+//! Validates and applies commands that add or remove control plane nodes.
 
 use quorate_types::NodeId;
 use serde::{Deserialize, Serialize};
@@ -7,78 +7,38 @@ use super::{NODES_MAX, NodeChange, NodeEventKind, Nodes, NodesAct, NodesCommand}
 use crate::command::{Rejection, Reply};
 use crate::rule::Rule;
 
-/// Why a command about the nodes was refused.
+/// Reason why a node command was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum NodesRejection {
-    /// Another change is under way.
     #[error("node {name} (id {id}) is being {what}: one node is changed at a time")]
     ChangeUnderWay {
-        /// Which node.
         id: NodeId,
-        /// Its name.
         name: String,
         /// "added" or "removed".
         what: String,
     },
-    /// The id was used before, or is not the next one.
     #[error("node id {id} cannot be handed out: the next one is {next}, and no id is used twice")]
-    IdUsed {
-        /// The id.
-        id: NodeId,
-        /// The next one.
-        next: NodeId,
-    },
-    /// A node has this name.
+    IdUsed { id: NodeId, next: NodeId },
     #[error("node {name} is there already, with id {id}: remove it first, or choose another name")]
-    NameTaken {
-        /// The name.
-        name: String,
-        /// Its id.
-        id: NodeId,
-    },
-    /// A node has this address.
+    NameTaken { name: String, id: NodeId },
     #[error("address {address} is that of node {name}: every node has its own")]
-    AddressTaken {
-        /// The address.
-        address: String,
-        /// Whose it is.
-        name: String,
-    },
-    /// There are enough.
+    AddressTaken { address: String, name: String },
     #[error("the control plane has {max} nodes, and more are not allowed")]
-    TooMany {
-        /// How many there may be.
-        max: usize,
-    },
-    /// No such node.
+    TooMany { max: usize },
     #[error("the control plane has no node with id {id}")]
-    Unknown {
-        /// The id.
-        id: NodeId,
-    },
-    /// It is not being removed.
+    Unknown { id: NodeId },
     #[error("node {id} is not being removed")]
-    NotLeaving {
-        /// The id.
-        id: NodeId,
-    },
-    /// The group has begun with it.
+    NotLeaving { id: NodeId },
+    /// The Raft membership change has started, so the removal cannot be canceled.
     #[error("the removal of node {name} has begun, and goes on")]
-    Begun {
-        /// Its name.
-        name: String,
-    },
-    /// It would be the end of the control plane.
+    Begun { name: String },
     #[error("node {name} is the last one that votes: the control plane would be gone")]
-    Last {
-        /// Its name.
-        name: String,
-    },
+    Last { name: String },
 }
 
 impl NodesRejection {
-    /// The rule that it is.
+    /// Returns the violated rule.
     pub fn rule(&self) -> Rule {
         match self {
             Self::ChangeUnderWay { .. } => rule!("node.one-change"),
@@ -94,7 +54,7 @@ impl NodesRejection {
     }
 }
 
-/// Applies a command about the nodes. Total and deterministic; a refusal changes nothing.
+/// Applies a node command. Total and deterministic; a rejected command changes nothing.
 pub fn apply(nodes: &mut Nodes, command: &NodesCommand) -> Reply {
     let outcome = match &command.act {
         NodesAct::Add { .. } => add(nodes, command),
@@ -195,7 +155,7 @@ fn expire(nodes: &mut Nodes, command: &NodesCommand, id: NodeId) -> Result<Reply
         Some(NodeChange::Add { id: coming, name, .. }) if *coming == id => name.to_string(),
         _ => return Ok(Reply::Nothing),
     };
-    // It made it after all, or is about to: voters are removed by an operator only.
+    // The node became a voter after all, or is about to. Only an operator removes voters.
     if nodes.members.get(&id).is_some_and(|node| node.voter) {
         return Ok(Reply::Nothing);
     }
@@ -206,7 +166,7 @@ fn expire(nodes: &mut Nodes, command: &NodesCommand, id: NodeId) -> Result<Reply
 
 fn begin_removal(nodes: &mut Nodes, command: &NodesCommand, id: NodeId, name: String, by: String) {
     nodes.next_id = nodes.next_id.max(id.saturating_add(1));
-    // From the decision on: a node that goes must not be taken for one that may come back.
+    // Mark it removed as soon as that is decided, so it is not mistaken for a node that may return.
     nodes.forget(id, name.clone(), command.nodes_at);
     nodes.change = Some(NodeChange::Remove { id, name, by });
     if !nodes.members.contains_key(&id) {

@@ -1,8 +1,8 @@
-//! What the leader does next for the change that is under way.
+//! Plans the leader's next Raft membership step for the pending node change.
 //!
-//! Pure: it is asked again after every step, by whoever leads then, and each answer rests on the
-//! agreed state and on the membership that is in force. So a change survives the leader that began
-//! it, in the middle of a joint membership as well.
+//! The planner is pure. The current leader calls it after every step, and the result depends only
+//! on the replicated state and the effective membership. A change therefore survives a leader
+//! change, even during joint consensus.
 
 use std::collections::BTreeSet;
 
@@ -10,56 +10,54 @@ use quorate_types::{NodeId, WallMillis};
 
 use super::{NodeChange, Nodes};
 
-/// Most log entries that a learner may lack to be made a voter.
+/// Maximum lag, in Raft log entries, of a learner that is promoted to voter.
 pub const LAG_ENTRIES_MAX: u64 = 50;
 
-/// The Raft group as its leader sees it.
+/// The leader's view of the Raft group.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Group {
-    /// The leader.
+    /// The leader's own ID.
     pub own: NodeId,
-    /// The sets of voters in force: two while they change.
+    /// Effective voter sets; two during joint consensus.
     pub configs: Vec<BTreeSet<NodeId>>,
-    /// Members without a vote.
     pub learners: BTreeSet<NodeId>,
-    /// The membership in force is committed, and so is an entry of this leadership.
+    /// Whether the effective membership and an entry of this leader's term are both committed.
     pub settled: bool,
-    /// Those that have answered just now and lack at most [`LAG_ENTRIES_MAX`] entries.
+    /// Nodes that responded recently and lag by at most [`LAG_ENTRIES_MAX`] entries.
     pub caught_up: BTreeSet<NodeId>,
 }
 
 impl Group {
-    /// Whether these voters could decide at once: a joint membership that they cannot commit is
-    /// never left again, and blocks everything else.
+    /// Checks whether a majority of `voters` is available now. A joint membership that cannot be
+    /// committed can never be left, and blocks all other commands.
     fn can_decide(&self, voters: &BTreeSet<NodeId>) -> bool {
         let there = |id: &&NodeId| **id == self.own || self.caught_up.contains(id);
         2 * voters.iter().filter(there).count() > voters.len()
     }
 }
 
-/// One step of a change.
+/// One step of a Raft membership change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// Adds the node of the change as a learner.
+    /// Adds the new node as a learner.
     AddLearner(NodeId),
-    /// Makes a learner a voter: joint, then uniform.
+    /// Promotes a learner to voter through joint consensus.
     Promote(NodeId),
-    /// Takes a voter out: joint, then uniform.
+    /// Removes a voter through joint consensus.
     RemoveVoter(NodeId),
-    /// Takes a learner out.
     RemoveLearner(NodeId),
-    /// Ends a joint membership that another leader has left.
+    /// Completes a joint membership that a previous leader left unfinished.
     Flatten,
-    /// Hands the leadership over, since this node is the one that goes.
+    /// Transfers leadership, because this node is being removed.
     HandOver,
-    /// Gives up a node that did not come in time.
+    /// Aborts the addition of a node that did not join in time.
     Expire(NodeId),
 }
 
-/// The next step, if any. `now` is the leader's wall clock.
+/// Returns the next membership step, if any. `now` is the leader's wall clock.
 pub fn next_step(group: &Group, nodes: &Nodes, now: WallMillis) -> Option<Step> {
-    // A change of a membership that is not committed, or by a leader that has committed nothing
-    // itself, could agree on two memberships without a common majority.
+    // Changing an uncommitted membership, or changing it before this leader has committed an entry,
+    // could commit two memberships without a common majority.
     if !group.settled {
         return None;
     }
@@ -68,7 +66,7 @@ pub fn next_step(group: &Group, nodes: &Nodes, now: WallMillis) -> Option<Step> 
         Some(NodeChange::Remove { id, .. }) => Some(*id),
         _ => None,
     };
-    // Never by its own hand: a leader that takes itself out leads a group that it is not in.
+    // A leader never removes itself: it would lead a group that it is not part of.
     let is_voter = group.configs.iter().any(|config| config.contains(&group.own));
     if !is_voter {
         return None;
@@ -77,7 +75,7 @@ pub fn next_step(group: &Group, nodes: &Nodes, now: WallMillis) -> Option<Step> 
         return Some(Step::HandOver);
     }
     if going == Some(group.own) {
-        // Where it could not be taken out after, it leads on.
+        // Keep leading if the remaining voters could not commit the removal.
         let joint = group.configs.len() > 1;
         let ready = joint || group.can_decide(&without(last, group.own));
         return ready.then_some(Step::HandOver);
@@ -108,7 +106,7 @@ pub fn next_step(group: &Group, nodes: &Nodes, now: WallMillis) -> Option<Step> 
         Some(NodeChange::Remove { id, .. }) if group.learners.contains(id) => {
             Some(Step::RemoveLearner(*id))
         }
-        // One that was added while it was given up.
+        // Clean up a learner that was added while its addition was being aborted.
         _ => group
             .learners
             .iter()
@@ -118,7 +116,7 @@ pub fn next_step(group: &Group, nodes: &Nodes, now: WallMillis) -> Option<Step> 
     }
 }
 
-/// What the change under way waits for, where that is those that vote: for people.
+/// Describes, for display, the voters that the pending change is waiting for.
 pub fn waiting(group: &Group, nodes: &Nodes) -> Option<String> {
     let [last] = group.configs.as_slice() else { return None };
     let voters = match nodes.change.as_ref()? {

@@ -1,4 +1,4 @@
-//! Rules and steps of changes of the nodes, and a walk of both together over every leader change.
+//! Tests of node commands and membership steps, including leader changes between any two steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,7 +54,7 @@ fn an_id_is_used_once() {
     note(&mut nodes, &[&[1, 2]], &[]);
     assert!(nodes.change.is_none() && nodes.is_gone(3));
     assert_eq!(rule(&apply(&mut nodes, &add(3, "n3"))), "node.id-unused");
-    // The same name comes back under a new id.
+    // The same name can rejoin with a new ID.
     apply(&mut nodes, &add(4, "n3"));
     note(&mut nodes, &[&[1, 2]], &[4]);
     note(&mut nodes, &[&[1, 2], &[1, 2, 4]], &[]);
@@ -83,7 +83,7 @@ fn one_change_at_a_time_and_every_guard_before_it() {
     apply(&mut nodes, &add(2, "n2"));
     assert_eq!(rule(&apply(&mut nodes, &add(3, "n3"))), "node.one-change");
     assert_eq!(rule(&apply(&mut nodes, &remove(1))), "node.one-change");
-    // What is on its way in can be given up, and its id is gone.
+    // A pending addition can be aborted, and its ID stays used.
     apply(&mut nodes, &remove(2));
     assert!(nodes.change.is_none() && nodes.is_gone(2));
     assert_eq!(nodes.next_id, 3);
@@ -126,7 +126,8 @@ fn nothing_is_done_by_a_leader_that_has_settled_nothing() {
     assert_eq!(next_step(&group, &nodes, WallMillis(0)), None, "node 2 does not answer");
     let group = Group { caught_up: [2].into(), ..group };
     assert_eq!(next_step(&group, &nodes, WallMillis(0)), Some(Step::RemoveVoter(3)));
-    // The one that goes hands over, also in the middle of it, and never takes itself out.
+    // A leader that is being removed transfers leadership, even during joint consensus, and never
+    // removes itself.
     let own = Group { own: 3, ..group.clone() };
     assert_eq!(next_step(&own, &nodes, WallMillis(0)), None, "1 and 2 could decide nothing");
     let own = Group { caught_up: [1, 2].into(), ..own };
@@ -139,8 +140,8 @@ fn nothing_is_done_by_a_leader_that_has_settled_nothing() {
     assert_eq!(next_step(&outside, &nodes, WallMillis(0)), None);
 }
 
-/// A model of the group: what a step does to the membership, where the leader may stop after any
-/// half of it and another goes on.
+/// Model of the Raft group that applies steps to the membership. The leader may change after either
+/// half of a step.
 struct Model {
     nodes: Nodes,
     configs: Vec<BTreeSet<NodeId>>,
@@ -159,7 +160,7 @@ impl Model {
         self.configs.last().unwrap().clone()
     }
 
-    /// One half of a step.
+    /// Applies one half of a step.
     fn act(&mut self, step: Step) {
         match step {
             Step::AddLearner(id) => _ = self.learners.insert(id),
@@ -202,7 +203,7 @@ impl Model {
                     return;
                 }
             }
-            // Two sets in force always share one that was in force before.
+            // A joint membership has at most two voter sets, one of which was already in effect.
             assert!(self.configs.len() <= 2);
         }
         panic!("it never ends: {:?}", self.nodes);
@@ -212,7 +213,7 @@ impl Model {
 #[test]
 fn a_change_ends_whoever_leads_in_between() {
     for seed in 0..200_u64 {
-        // Any leader may be elected after any half of a step: Knuth's generator draws it.
+        // Any leader may be elected after any half step. Knuth's LCG picks it.
         let mut state = seed;
         let mut leaders = std::iter::repeat_with(move || {
             state = state
@@ -239,7 +240,7 @@ fn a_change_ends_whoever_leads_in_between() {
     }
 }
 
-/// {1, 2, 3} with 1 to be removed; it has handed over to 2, and 3 has died.
+/// Node 1 of {1, 2, 3} is being removed and has transferred leadership to 2; node 3 has crashed.
 #[test]
 fn no_membership_is_begun_that_nobody_could_commit() {
     let mut nodes = group_of(&[1, 2, 3]);
@@ -264,7 +265,7 @@ fn no_membership_is_begun_that_nobody_could_commit() {
     );
     assert_eq!(waiting(&group(2, &[1, 3], &[]), &nodes), None);
 
-    // It is called off, and another change may be asked for.
+    // The removal is canceled, so another change can be requested.
     let keep = command(NodesAct::Keep { id: 1 });
     let mut begun = nodes.clone();
     note(&mut begun, &[&[1, 2, 3], &[2, 3]], &[]);
@@ -272,14 +273,14 @@ fn no_membership_is_begun_that_nobody_could_commit() {
     assert_eq!(apply(&mut nodes, &keep), Reply::Applied { operation: None });
     assert!(nodes.change.is_none() && !nodes.is_removed(1));
     assert_eq!(rule(&apply(&mut nodes, &keep)), "node.leaving");
-    // A change of the membership that was under way already is not lost sight of.
+    // A membership change that was already in flight is still recorded.
     let mut late = nodes.clone();
     note(&mut late, &[&[1, 2, 3], &[2, 3]], &[]);
     note(&mut late, &[&[2, 3]], &[]);
     assert!(late.is_gone(1));
     assert_eq!(late.history.back().unwrap().kind, NodeEventKind::Removed);
 
-    // The same for one that comes in: with it there would be four voters, and two answer.
+    // The same applies to an addition: there would be four voters, and only two respond.
     apply(&mut nodes, &add(4, "n4"));
     note(&mut nodes, &[&[1, 2, 3]], &[4]);
     assert_eq!(step(&group(2, &[1, 4], &[4]), &nodes), Some(Step::Promote(4)));

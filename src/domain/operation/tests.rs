@@ -1,4 +1,4 @@
-//! Switchovers and failovers by hand: what may start them, and how each of them ends.
+//! Tests of switchovers and manual failovers: preconditions and outcomes.
 
 use quorate_types::Epoch;
 
@@ -26,10 +26,10 @@ fn a_switchover_ends_with_one_primary_whatever_happens_to_the_target() {
     bench.ok(switchover("c"));
     assert_eq!(rules(&leader.plan(&bench)), ["switchover"]);
 
-    // A new leader has heard of nobody: that fails nothing.
+    // A new leader has no reports yet, which must not fail the operation.
     let mut new = Leader::new();
     assert_eq!(new.plan(&bench).proposal, None);
-    // One probe that failed fails nothing.
+    // Nor must a single failed probe.
     leader.hears("c", report("c", Condition::Unknown));
     assert_eq!(leader.plan(&bench).proposal, None);
 
@@ -47,14 +47,14 @@ fn a_switchover_ends_with_one_primary_whatever_happens_to_the_target() {
     all_well(&slow.0, &mut slow.1, "a b c");
     assert!(matches!(slow.1.plan(&slow.0).proposal, Some(Change::FinishOperation { .. })));
 
-    // It stops in order; the target is waited for, and then not for ever.
+    // The primary stops cleanly. The planner waits for the target, but only until a timeout.
     leader.hears("a", ended("a", 2, false));
     let change = leader.plan(&bench).proposal.unwrap();
     assert!(matches!(change, Change::Close { reason: CloseReason::Switchover, stopped: true, .. }));
     bench.ok(change);
     leader.hears("b", sealed_report(&sealed("b", 3, 2, 500)));
     leader.hears("a", sealed_report(&holder("a", 3, 2, 500, 2)));
-    // What the target is is not known, and it is waited for.
+    // The target's state is unknown, so the planner waits for it.
     assert_eq!(rules(&leader.plan(&bench)), ["member.problem", "switchover.target-sealed"]);
     let mut in_time = leader.clone();
     in_time.hears("c", sealed_report(&sealed("c", 3, 2, 500)));
@@ -63,7 +63,7 @@ fn a_switchover_ends_with_one_primary_whatever_happens_to_the_target() {
     assert_eq!(grantee(leader.plan(&bench).proposal), "a", "a and b are equal");
 }
 
-/// The checkpoint before the stop may take as long as it gets on.
+/// The checkpoint before the shutdown may take any time as long as it makes progress.
 #[test]
 fn a_primary_that_gets_ready_to_stop_has_the_time_that_it_needs() {
     let (mut bench, mut leader) = settled("a b c", 1);
@@ -111,7 +111,7 @@ fn a_failover_by_hand_does_not_wait_for_ever() {
     leader.pass_ms(FAILOVER_TARGET_WAIT.as_millis() as u64);
     hear(&mut leader);
     assert_eq!(grantee(leader.plan(&bench).proposal), "a");
-    // With nobody at all the operation ends, so that another can be asked for.
+    // With no members reporting, the operation fails so that another can be requested.
     leader.pass_ms(120_000);
     match leader.plan(&bench).proposal {
         Some(Change::FinishOperation { outcome: Outcome::Failed { .. }, .. }) => {}
@@ -185,8 +185,8 @@ fn an_operation_ends_although_the_new_primary_never_becomes_active() {
     leader.hears("b", sealed_report(&sealed("b", 3, 2, 500)));
     bench.ok(leader.plan(&bench).proposal.unwrap());
     bench.ok(promotion(&bench, 500));
-    // Nobody is left that could confirm its barrier: it goes on, and the operation must not. Or it
-    // is gone itself.
+    // No standby is left to acknowledge the barrier, or the new primary itself is down. The
+    // failover continues, but the operation must finish.
     for holder_is_there in [true, false] {
         let (mut bench, mut leader) = (bench.clone(), leader.clone());
         for _ in 0..130 {
@@ -206,7 +206,7 @@ fn an_operation_ends_although_the_new_primary_never_becomes_active() {
     }
 }
 
-/// What is told of the last operation, once a is primary in this epoch.
+/// Makes `a` the active primary of `epoch` and returns the failure text of the last operation.
 fn told_once_active(bench: &mut Bench, epoch: u64) -> String {
     let evidence = vec![holder("a", epoch, 2, 500, 2), sealed("b", epoch, 2, 500)];
     bench.ok(grant(bench, "a", evidence, any(epoch, 1, "b")));
@@ -222,10 +222,10 @@ fn a_failed_switchover_gives_no_reason_that_is_not_true() {
     let (mut bench, _) = settled("a b c", 1);
     bench.ok(switchover("c"));
     bench.close(CloseReason::Switchover, true);
-    // The target died, and held as much as the others.
+    // The target died while it had as much WAL as the others.
     let told = told_once_active(&mut bench.clone(), 3);
     assert!(told.starts_with("c was not ready to take over in time"), "{told}");
-    // It was granted the epoch, and could not be promoted.
+    // The target was granted the epoch but could not be promoted.
     let evidence = vec![holder("a", 3, 2, 500, 2), sealed("c", 3, 2, 500)];
     bench.ok(grant(&bench, "c", evidence, any(3, 1, "a")));
     bench.close(CloseReason::GivenUp, true);
@@ -233,7 +233,8 @@ fn a_failed_switchover_gives_no_reason_that_is_not_true() {
     assert!(told.starts_with("c was to be promoted and gave up, so a became"), "{told}");
 }
 
-/// What clients read by on the primary has to be on the next one, where that can be had.
+/// Replication slots that clients use on the primary must exist on the next one, if they can be
+/// synchronized.
 #[test]
 fn slots_that_clients_use_are_waited_for() {
     let (bench, mut leader) = settled("a b c", 1);
@@ -247,7 +248,7 @@ fn slots_that_clients_use_are_waited_for() {
         ..report
     };
     let leads = primary("a", 2, "b c", Some(&bench.state().syncs));
-    // Nobody copies "own": it is lost with this primary whoever is next.
+    // Slot "own" is not synchronized, so it is lost whichever standby is promoted.
     leader.hears("a", with(leads, &[("app", true), ("own", false)]));
     let check = |leader: &Leader, target: Option<&str>, slots| {
         let (state, target) = (bench.state(), target.map(m));
@@ -263,14 +264,14 @@ fn slots_that_clients_use_are_waited_for() {
     assert_eq!(check(&leader, Some("c"), Slots::Needed), missing("c"));
     assert_eq!(check(&leader, None, Slots::Needed), missing("b"), "it says what is waited for");
     assert_eq!(check(&leader, None, Slots::GivenUp), Ok("b".to_owned()));
-    // One that is left from when it was the primary is no copy.
+    // A slot left over from its time as primary is not a synchronized copy.
     leader.hears("b", with(standby("b", 2, 500), &[("app", false)]));
     leader.hears("c", with(standby("c", 2, 500), &[("app", true)]));
     assert_eq!(check(&leader, Some("b"), Slots::Needed), missing("b"));
     assert_eq!(check(&leader, None, Slots::Needed), Ok("c".to_owned()), "who has it comes first");
     let lacked = lacked_slots(bench.state(), &leader.observed, &m("c"), leader.now);
     assert_eq!(lacked.iter().map(|s| s.name.as_str()).collect::<Vec<_>>(), ["own"]);
-    // An agent of before says nothing of its slots.
+    // An older agent does not report its slots.
     let mut old = standby("b", 2, 500);
     old.about.level = Default::default();
     leader.hears("b", old);

@@ -1,4 +1,4 @@
-//! An existing PostgreSQL: what its members hold, and the way under management.
+//! Plans the adoption of an existing PostgreSQL cluster.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::observation::{Condition, Data, Observations};
 use crate::state::ClusterState;
 
 impl Pass<'_> {
-    /// What a member says that could be adopted.
+    /// Adds a finding if the member reports adoptable data.
     pub(super) fn adoptable_findings(&self, member: &MemberName, findings: &mut Vec<Finding>) {
         let Some(observed) = self.fresh(member) else { return };
         if let Condition::Adoptable(found) = &observed.report.condition {
@@ -20,7 +20,7 @@ impl Pass<'_> {
         }
     }
 
-    /// Waits until the chosen member has made its data ready.
+    /// Waits until the chosen member has prepared its data.
     pub(super) fn follow_adoption(
         &self,
         member: &MemberName,
@@ -37,7 +37,7 @@ impl Pass<'_> {
         let report = report?;
         let ready = report.condition == Condition::Down
             && report.data == Data::Present { system_id }
-            // Not what an earlier life has left.
+            // Ignore state left by an earlier incarnation of the cluster.
             && self.state.adopted.as_ref().is_none_or(|a| report.life == a.life)
             && report.ended >= epoch;
         let member = member.clone();
@@ -45,9 +45,9 @@ impl Pass<'_> {
     }
 }
 
-/// Which data is to be adopted, by what every member of the bootstrap reports now; or everything
-/// that stands against it. With `alone` it is known that nobody has more than the named one, and what
-/// others say, or do not, does not matter.
+/// Chooses the data to adopt from the current reports of all bootstrap members, or returns every
+/// objection. `alone` asserts that no member has more WAL than the named one, so the other members'
+/// reports are not required.
 pub fn adoption_check(
     state: &ClusterState,
     observed: &Observations,
@@ -81,8 +81,8 @@ pub fn adoption_check(
             _ => problems.push(AdoptionRefusal::Silent { member: member.clone() }),
         }
     }
-    // Nobody waits for the word of other members, but data that one of them has is not passed over:
-    // it may be the newest. Not even where that member is silent by now.
+    // Members outside the bootstrap list are not waited for, but their data may be the newest and
+    // is never ignored, even if they have stopped reporting.
     for member in state.members.keys().filter(|m| !listed.contains(m)) {
         let latest = observed.members.get(member).map(|o| &o.report.condition);
         if let Some(Condition::Adoptable(data)) = latest {
@@ -106,8 +106,8 @@ pub fn adoption_check(
     if !problems.is_empty() {
         return Err(problems);
     }
-    // Of everybody that is heard, listed or not: what it promised or held in an earlier life must
-    // not be taken for a promise of this one.
+    // Consider every reporting member, listed or not: epochs promised or held in an earlier
+    // incarnation must not be mistaken for promises in this one.
     let (mut base, mut life) = (data.epoch, 0);
     for name in state.members.keys() {
         let Some(report) = fresh(observed, name, now).map(|o| &o.report) else { continue };

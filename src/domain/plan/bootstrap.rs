@@ -1,4 +1,4 @@
-//! The first data directory of a cluster.
+//! Plans the bootstrap of a new cluster: which member runs `initdb`.
 
 use quorate_types::{Epoch, MemberName};
 
@@ -31,7 +31,7 @@ impl Pass<'_> {
                 }
             }
         }
-        // Nobody waits for the word of other members, but data that one of them has is not passed over.
+        // Members outside the bootstrap list are not waited for, but their data is never ignored.
         let listed = &self.state.spec.bootstrap_members;
         for member in self.state.members.keys().filter(|m| !listed.contains(m)) {
             let latest = self.observed.members.get(member);
@@ -47,7 +47,7 @@ impl Pass<'_> {
         let priority = |m: &&MemberName| self.state.members.get(*m).map_or(0, |x| x.priority);
         let fit = |m: &&MemberName| self.state.members.get(*m).is_some_and(|x| x.may_lead());
         let candidates = self.state.spec.bootstrap_members.iter().filter(fit);
-        // The first of those with the greatest priority.
+        // Choose the first candidate with the highest priority.
         let Some(chosen) =
             candidates.reduce(|a, b| if priority(&b) > priority(&a) { b } else { a })
         else {
@@ -67,7 +67,8 @@ impl Pass<'_> {
         let latest = self.observed.members.get(member);
         if let Some(o) = latest {
             match (&o.report.data, &o.report.condition) {
-                // Its record says that it has made it. What somebody has put there is nobody's.
+                // The member's record must show that it created the data. Data put there by other
+                // means is not accepted.
                 (Data::Present { .. }, _)
                     if (o.report.ended, o.report.promised) != (Epoch(1), Epoch(0)) =>
                 {
@@ -85,8 +86,8 @@ impl Pass<'_> {
             }
         }
         findings.push(Finding::Bootstrapping { member: member.clone(), problem });
-        // However long it is silent: it may have made the data directory, and another one made
-        // beside it could never be told from a foreign one.
+        // Wait even if the member is unreachable: it may have created the data directory, and a
+        // second one could never be told apart from foreign data.
         None
     }
 }

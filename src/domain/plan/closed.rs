@@ -1,4 +1,4 @@
-//! A closed epoch: choosing who is granted the next.
+//! Plans the failover after an epoch is closed: chooses the member that is granted the next epoch.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,15 +17,15 @@ use crate::observation::{Condition, Sealed};
 use crate::operation::wished;
 use crate::state::{CloseReason, Operation, OperationKind, Outcome, SynchronousMode, Tenure};
 
-/// Whom to grant the next epoch, and on what.
+/// The member to be granted the next epoch, with the supporting evidence.
 struct Choice {
     evidence: Vec<Sealed>,
     chosen: Sealed,
-    /// The operation that overrides the read quorum.
+    /// ID of the operation that overrides the read quorum.
     accepted: Option<u64>,
-    /// The position that `max_lag_bytes` is measured from.
+    /// LSN from which `max_lag_bytes` is measured.
     within_lag_of: Option<Lsn>,
-    /// Whose data in the evidence counts in no quorum.
+    /// Members in the evidence whose data counts in no quorum.
     uncounted: BTreeSet<MemberName>,
 }
 
@@ -105,8 +105,9 @@ impl Pass<'_> {
         }))
     }
 
-    /// Why the old holder is no danger any more; or for how long it may be one yet. `chosen` is whom the
-    /// evidence has to speak for; `None` where an operator's word chose.
+    /// Returns why the old primary can no longer acknowledge commits, or how long it still might.
+    /// `chosen` is the candidate that the evidence must support; `None` if an operator override
+    /// chose it.
     fn basis(
         &self,
         tenure: &Tenure,
@@ -130,8 +131,8 @@ impl Pass<'_> {
         }
     }
 
-    /// An operation that finds nobody, or whose new primary does not become active, is given up as
-    /// an operation, so that another can be asked for. The takeover itself goes on.
+    /// Fails an operation that finds no candidate, or whose new primary does not become active, so
+    /// that another can be requested. The failover itself continues.
     pub(super) fn operation_overdue(&self, findings: &mut Vec<Finding>) -> Option<Change> {
         let op = self.state.operation.as_ref()?;
         if self.since_handover(op)? < takeover_deadline(op) {
@@ -142,7 +143,7 @@ impl Pass<'_> {
         Some(Change::FinishOperation { operation: op.id, outcome: Outcome::Failed { why } })
     }
 
-    /// Whom to grant the next epoch, and on what.
+    /// Chooses the member to grant the next epoch, or a catch-up that must come first.
     fn choose(&self, tenure: &Tenure) -> Result<Next, Box<Finding>> {
         if let Some((op, member)) = self.state.restoring() {
             let restored = self.restored_candidate(op, member)?;
@@ -158,7 +159,8 @@ impl Pass<'_> {
         let wish = candidate::wish(self.state, self.wall);
         let word = op.filter(|op| op.accepts_loss());
         let offered = word.map(|_| self.offered()).unwrap_or_default();
-        // Also those without room: nobody is waited for that is there and cannot be promoted.
+        // Include members with full disks: there is no point in waiting for one that is sealed but
+        // cannot be promoted.
         let there: Vec<Sealed> = everybody.iter().chain(&offered).cloned().collect();
         if let Some(finding) = self.hold_back(tenure, op, op.and_then(wished).as_ref(), &there) {
             return Err(Box::new(finding));
@@ -206,9 +208,10 @@ impl Pass<'_> {
         Err(Box::new(Finding::AwaitingCandidates { refusal, sealed }))
     }
 
-    /// Whom the operator's word gives the epoch to, whatever that lacks. Data that counts comes first.
-    /// Where there is none, or another is named, data that counts in no quorum will do: the volumes of
-    /// all members may have been taken back to an earlier time, or their records be gone.
+    /// Chooses a member under the operator's acceptance of data loss. Data that counts in quorums
+    /// is preferred. If there is none, or the operator names another member, uncounted data is
+    /// acceptable: all members' volumes may have been reverted to an earlier time, or their records
+    /// lost.
     fn by_word(
         &self,
         op: &Operation,
@@ -221,7 +224,8 @@ impl Pass<'_> {
         if named || counted.is_empty() {
             evidence.extend_from_slice(offered);
             uncounted.extend(offered.iter().map(|s| s.member.clone()));
-            // It is started by the same word, and the next one may have more.
+            // The same request starts these members, and one that is still starting may have more
+            // WAL.
             let young = self.since_seen(op).is_none_or(|since| since < RESTART_WAIT);
             if !named && young && !self.all_sealed(&evidence) {
                 return None;
@@ -232,8 +236,8 @@ impl Pass<'_> {
         Some(Choice { accepted: Some(op.id), uncounted, ..Choice::proven(evidence, chosen) })
     }
 
-    /// Sealed members whose data counts in no quorum, and whose agents take an epoch all the same where
-    /// the operator's word gives it to them.
+    /// Returns sealed members whose data counts in no quorum, but whose agents accept an epoch
+    /// granted by operator override.
     fn offered(&self) -> Vec<Sealed> {
         if self.observed.level < Level::SECOND {
             return Vec::new();
@@ -251,7 +255,8 @@ impl Pass<'_> {
         may_lead.filter_map(|(name, _)| of(name)).collect()
     }
 
-    /// Whether every member that answers and may lead is sealed: no better one is to be expected.
+    /// Checks whether every reporting, promotable member is sealed, so that no better candidate can
+    /// be expected.
     fn all_sealed(&self, evidence: &[Sealed]) -> bool {
         self.state.members.iter().filter(|(_, m)| m.may_lead()).all(|(name, _)| {
             let expected = self.fresh(name).is_some() && !self.is_outdated(name);
@@ -259,7 +264,7 @@ impl Pass<'_> {
         })
     }
 
-    /// Sealed members that count.
+    /// Returns the sealed members that count toward the read quorum.
     fn evidence(&self) -> Vec<Sealed> {
         self.state
             .members
@@ -278,8 +283,8 @@ impl Pass<'_> {
             .collect()
     }
 
-    /// Sealed members beside the evidence, where their word may be needed that they stand by the
-    /// holder no more.
+    /// Returns sealed members outside the evidence that may be needed to prove that they no longer
+    /// extend the holder's lease under failsafe.
     fn witnesses(&self, tenure: &Tenure, evidence: &[Sealed]) -> Witnesses {
         if tenure.stopped || !tenure.failsafe {
             return Witnesses::new();
@@ -293,7 +298,7 @@ impl Pass<'_> {
             .collect()
     }
 
-    /// What a sealed member says of itself now, whether its data counts or not.
+    /// Returns the current seal of a member, whether or not its data counts.
     pub(super) fn sealed(&self, name: &MemberName) -> Option<&Sealed> {
         let report = &self.fresh(name)?.report;
         let Condition::Standby(view) = &report.condition else { return None };
@@ -302,7 +307,7 @@ impl Pass<'_> {
         (same_life && sealed.member == *name).then_some(sealed)
     }
 
-    /// Reasons to wait although a candidate may be there.
+    /// Returns a reason to wait even if a candidate is available.
     fn hold_back(
         &self,
         tenure: &Tenure,
@@ -315,7 +320,8 @@ impl Pass<'_> {
             && !is_sealed(target)
         {
             let closed = self.observed.closed_seen.map_or(self.now, |(_, at)| at);
-            // What is closed for long waits for it no less: it may be started by this very word.
+            // Wait the full time even if the epoch closed long ago: this very request may start the
+            // target.
             let asked = self.observed.operations_seen.get(&op.id).copied();
             let closed = match op.kind {
                 OperationKind::Failover { .. } => closed.max(asked.unwrap_or(closed)),
@@ -323,7 +329,7 @@ impl Pass<'_> {
             };
             let patience = match op.kind {
                 OperationKind::Failover { .. } => FAILOVER_TARGET_WAIT,
-                // It has to start first.
+                // The restarting primary has to start first.
                 _ if *target == tenure.member => RESTART_WAIT,
                 _ => TARGET_WAIT,
             };

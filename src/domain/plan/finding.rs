@@ -1,4 +1,4 @@
-//! Why the planner did or did not act: typed, with the name of its rule.
+//! Planner findings: typed reasons why the planner did or did not act, each with its rule name.
 
 use std::fmt;
 use std::time::Duration;
@@ -11,25 +11,45 @@ use crate::level::Level;
 use crate::rule::Rule;
 use crate::sync::SyncConfig;
 
-/// A reason for what the planner did or did not do.
+/// A reason why the planner did or did not act.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Finding {
-    /// Nothing is to be done.
+    /// No action is needed.
     Settled,
-    /// A member of the bootstrap has not registered, or does not report.
-    AwaitingMember { member: MemberName },
-    /// A member holds data, and the control plane knows of none.
-    UnknownData { member: MemberName, system_id: SystemId },
-    /// `initdb` is under way, or failed.
-    Bootstrapping { member: MemberName, problem: Option<String> },
+    /// A bootstrap member has not registered or does not report.
+    AwaitingMember {
+        member: MemberName,
+    },
+    /// A member has data that the control plane does not know.
+    UnknownData {
+        member: MemberName,
+        system_id: SystemId,
+    },
+    /// `initdb` is running or has failed.
+    Bootstrapping {
+        member: MemberName,
+        problem: Option<String>,
+    },
     /// A member holds data that can be adopted.
-    Adoptable { member: MemberName, found: Box<Adoptable> },
-    /// Data is being taken over, or could not be.
-    Adopting { member: MemberName, problem: Option<String> },
-    /// The holder proved that its epoch ended.
-    HolderStopped { member: MemberName, epoch: Epoch },
-    /// No renewal has come for the suspicion time.
-    HolderSilent { member: MemberName, silence: Duration },
+    Adoptable {
+        member: MemberName,
+        found: Box<Adoptable>,
+    },
+    /// Adoption is in progress or has failed.
+    Adopting {
+        member: MemberName,
+        problem: Option<String>,
+    },
+    /// The lease holder proved that its epoch ended.
+    HolderStopped {
+        member: MemberName,
+        epoch: Epoch,
+    },
+    /// No lease renewal arrived within the suspicion timeout.
+    HolderSilent {
+        member: MemberName,
+        silence: Duration,
+    },
     /// Commits wait because these standbys cannot connect to the primary. The rate limit delays the
     /// failover by `wait`.
     PrimaryUnreachable {
@@ -37,69 +57,155 @@ pub enum Finding {
         standbys: std::collections::BTreeSet<MemberName>,
         wait: Option<Duration>,
     },
-    /// The holder is silent, but a takeover could not succeed, so its epoch stays open.
-    TakeoverWouldFail { refusal: Refusal },
-    /// The granted member is on its way to be primary.
-    Promoting { member: MemberName, epoch: Epoch, step: &'static str },
-    /// The old lease may still run.
-    AwaitingExpiry { member: MemberName, remaining: Duration },
-    /// The lease of the old holder may run, and it can acknowledge nothing: it is not waited for.
-    HolderSilenced { member: MemberName },
-    /// The holder may go on by the promises of its peers, and none of them is sealed.
-    AwaitingPeers { member: MemberName, peers: Vec<MemberName> },
+    /// The lease holder is unreachable, but a failover could not succeed, so its epoch stays open.
+    TakeoverWouldFail {
+        refusal: Refusal,
+    },
+    /// The granted member is being promoted.
+    Promoting {
+        member: MemberName,
+        epoch: Epoch,
+        step: &'static str,
+    },
+    /// The old lease may still be valid.
+    AwaitingExpiry {
+        member: MemberName,
+        remaining: Duration,
+    },
+    /// The old lease may still be valid, but its holder can acknowledge no commits, so its expiry
+    /// is not awaited.
+    HolderSilenced {
+        member: MemberName,
+    },
+    /// The holder may continue under failsafe on its peers' promises, and none of them is sealed.
+    AwaitingPeers {
+        member: MemberName,
+        peers: Vec<MemberName>,
+    },
     /// The read quorum or a candidate is missing.
-    AwaitingCandidates { refusal: Refusal, sealed: Vec<MemberName> },
-    /// The target of the switchover is about to be sealed.
-    AwaitingTarget { member: MemberName },
-    /// Too many failovers after crashes: the crashed member itself is waited for.
-    CrashBound { member: MemberName, crashes: usize },
+    AwaitingCandidates {
+        refusal: Refusal,
+        sealed: Vec<MemberName>,
+    },
+    /// Waiting for the switchover target to be sealed.
+    AwaitingTarget {
+        member: MemberName,
+    },
+    /// Too many failovers after crashes, so the cluster waits for the crashed member itself.
+    CrashBound {
+        member: MemberName,
+        crashes: usize,
+    },
     /// A standby fetches WAL from a member that has more of it, but is less fit to be promoted.
-    CatchingUp { member: MemberName, source: MemberName, lsn: Lsn },
+    CatchingUp {
+        member: MemberName,
+        source: MemberName,
+        lsn: Lsn,
+    },
     /// A new epoch is granted.
-    Granting { member: MemberName, epoch: Epoch },
+    Granting {
+        member: MemberName,
+        epoch: Epoch,
+    },
     /// The synchronous configuration is being changed.
-    ChangingSync { from: SyncConfig, to: SyncConfig },
-    /// Too few synchronous standbys stream: commits wait.
-    CommitsWait { config: SyncConfig, streaming: usize },
-    /// Members that could take over have no room on their disks.
-    AwaitingSpace { members: Vec<MemberName> },
-    /// Too few members may confirm commits: the next epoch would begin below the floor.
-    BelowFloor { config: SyncConfig, floor: u32 },
+    ChangingSync {
+        from: SyncConfig,
+        to: SyncConfig,
+    },
+    /// Commits wait because too few synchronous standbys are streaming.
+    CommitsWait {
+        config: SyncConfig,
+        streaming: usize,
+    },
+    /// The failover candidates have no free disk space.
+    AwaitingSpace {
+        members: Vec<MemberName>,
+    },
+    /// Too few members may acknowledge commits: the next epoch would start below
+    /// `write_quorum_min`.
+    BelowFloor {
+        config: SyncConfig,
+        floor: u32,
+    },
     /// A switchover waits for the primary to stop.
-    SwitchingOver { target: MemberName },
-    /// Nothing happens by itself.
-    Paused { by: String },
-    /// A member carries an operation out.
-    Working { member: MemberName, operation: u64, text: String },
-    /// A rolling restart is under way.
-    Rolling { operation: u64, text: String },
-    /// What is due cannot begin yet.
-    ScheduledWaits { operation: u64, why: String },
-    /// A member is to be removed, once it counts nowhere any more.
-    MemberLeaving { member: MemberName },
-    /// An operation was given up.
-    OperationFailed { why: String },
-    /// After a recovery of the control plane these members have not said what they know.
-    Verifying { missing: Vec<MemberName>, lost: Vec<MemberName>, complete: bool },
-    /// The epoch is raised above all that members know.
-    RaisingEpoch { known: Epoch },
-    /// The recovered state is of a time before the cluster had data.
-    Outlived { known: Epoch },
+    SwitchingOver {
+        target: MemberName,
+    },
+    /// Automatic failover is paused.
+    Paused {
+        by: String,
+    },
+    /// A member is running a job.
+    Working {
+        member: MemberName,
+        operation: u64,
+        text: String,
+    },
+    /// A rolling restart is in progress.
+    Rolling {
+        operation: u64,
+        text: String,
+    },
+    /// A scheduled operation is due but cannot start yet.
+    ScheduledWaits {
+        operation: u64,
+        why: String,
+    },
+    /// A member will be removed once it counts in no quorum.
+    MemberLeaving {
+        member: MemberName,
+    },
+    OperationFailed {
+        why: String,
+    },
+    /// After a control plane recovery, these members have not yet reported the epochs that they
+    /// know.
+    Verifying {
+        missing: Vec<MemberName>,
+        lost: Vec<MemberName>,
+        complete: bool,
+    },
+    /// The epoch is raised above the highest that any member knows.
+    RaisingEpoch {
+        known: Epoch,
+    },
+    /// The recovered state predates the cluster's data.
+    Outlived {
+        known: Epoch,
+    },
     /// A member does not report.
-    MemberSilent { member: MemberName },
-    /// A member's agent knows less than what is in use, so that the member counts for nothing.
-    Outdated { member: MemberName, known: Level, used: Level },
-    /// A member asked to be registered, and was refused.
-    RegistrationRefused { member: MemberName, rule: Rule, why: String },
-    /// PostgreSQL of a member does not take the specification. It goes back to revision `to`, where
-    /// one that worked is kept.
-    SpecRefused { member: MemberName, revision: u64, to: Option<u64>, why: String },
-    /// A member says that something is wrong.
-    MemberProblem { member: MemberName, problem: String },
+    MemberSilent {
+        member: MemberName,
+    },
+    /// A member's agent does not support the feature level in use, so the member counts in no
+    /// quorum.
+    Outdated {
+        member: MemberName,
+        known: Level,
+        used: Level,
+    },
+    RegistrationRefused {
+        member: MemberName,
+        rule: Rule,
+        why: String,
+    },
+    /// A member's PostgreSQL rejects the spec. The spec is rolled back to revision `to`, if a
+    /// working one is retained.
+    SpecRefused {
+        member: MemberName,
+        revision: u64,
+        to: Option<u64>,
+        why: String,
+    },
+    /// A member reports a problem.
+    MemberProblem {
+        member: MemberName,
+        problem: String,
+    },
 }
 
 impl Finding {
-    /// The rule that it is.
+    /// Returns the rule behind this finding.
     pub fn rule(&self) -> Rule {
         match self {
             Finding::Settled => rule!("settled"),
@@ -145,8 +251,8 @@ impl Finding {
         }
     }
 
-    /// What to do about it, for a person; empty where it passes. Where a takeover waits for members,
-    /// [`crate::explain`] says more: it knows what they are doing.
+    /// Returns a hint for the operator; empty if the condition resolves itself. When a failover
+    /// waits for members, [`crate::explain`] gives more detail because it knows their state.
     pub fn todo(&self) -> &'static str {
         match self {
             Finding::Bootstrapping { problem: None, .. }
@@ -165,7 +271,7 @@ impl Finding {
         }
     }
 
-    /// The member that it is about, where there is one.
+    /// Returns the member that the finding concerns, if any.
     pub fn member(&self) -> Option<&MemberName> {
         match self {
             Finding::AwaitingMember { member }

@@ -1,4 +1,4 @@
-//! Alarms and notices of the members, on their way into the history.
+//! Records member alarms, notices and the primary's LSN in the replicated state.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,12 +11,12 @@ use crate::command::Change;
 use crate::observation::Sequence;
 use crate::state::Stage;
 
-/// How often the primary's position is noted, where it is.
+/// Interval at which the primary's LSN is recorded, if `max_lag_bytes` is set.
 const NOTE_EVERY_MS: u64 = 2000;
 
 impl Pass<'_> {
-    /// Notes how far the primary is, where a takeover is measured by it: the next leader of the
-    /// control plane may never hear of it.
+    /// Records the primary's LSN if failovers are limited by `max_lag_bytes`, because the next Raft
+    /// leader may never get a report from this primary.
     pub(super) fn note_position(&self) -> Option<Change> {
         self.state.spec.max_lag_bytes?;
         let tenure = self.state.open_tenure()?;
@@ -28,12 +28,12 @@ impl Pass<'_> {
             .then_some(Change::NotePosition { expect_epoch: tenure.epoch, lsn })
     }
 
-    /// Takes alarms and notices of one member into the history, where there are new ones.
+    /// Records the new alarms and notices of one member in the history.
     pub(super) fn note_health(&self) -> Option<Change> {
         let held = |member: &MemberName| {
             self.state.alarms.get(member).map(Vec::as_slice).unwrap_or_default()
         };
-        // What passes before the list of standbys would shrink is no event.
+        // A wait that ends before the synchronous standby list would shrink is not worth an event.
         let patience = Duration::from_millis(self.state.spec.shrink_after_ms) / 2;
         for member in self.state.members.keys() {
             let Some(observed) = self.fresh(member) else { continue };

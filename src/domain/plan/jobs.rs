@@ -1,4 +1,4 @@
-//! Jobs of single members, what begins later, and the pause.
+//! Plans per-member jobs and scheduled operations, and enforces the cluster pause.
 
 use quorate_types::{BootTime, GuardId, MemberName};
 
@@ -11,7 +11,8 @@ use crate::operation::{GRACE_MS, Later, Step};
 use crate::state::{ClusterState, Operation, OperationKind, Outcome};
 
 impl Pass<'_> {
-    /// Under a pause no epoch is closed and none is granted: whatever ends stays as it is.
+    /// Drops proposals that close or grant an epoch while the cluster is paused, and ends an
+    /// expired pause.
     pub(super) fn unless_paused(
         &self,
         proposal: Option<Change>,
@@ -26,7 +27,7 @@ impl Pass<'_> {
         proposal.filter(|change| !matches!(change, Change::Close { .. } | Change::Grant(_)))
     }
 
-    /// Ends the jobs that are done, and those that cannot be.
+    /// Advances jobs, and finishes those that completed or cannot complete.
     pub(super) fn attend_jobs(&self, findings: &mut Vec<Finding>) -> Option<Change> {
         let mut ended = None;
         for (member, job) in &self.state.jobs {
@@ -56,7 +57,8 @@ impl Pass<'_> {
         ended
     }
 
-    /// A standby whose data nothing rests on any more may begin to replace it.
+    /// Lets a standby start its reinitialization once no synchronous configuration depends on its
+    /// data.
     fn job_step(&self, member: &MemberName, job: &Operation) -> Option<Change> {
         let OperationKind::Reinitialise { begun: false, .. } = job.kind else { return None };
         let primary = self.state.active_primary()?;
@@ -66,8 +68,8 @@ impl Pass<'_> {
         ready.then_some(Change::StepOperation { operation: job.id, step })
     }
 
-    /// Whether the operation may end though it is not done. A member that may be about to replace
-    /// its data is waited for until it says that it counts on its own for nothing.
+    /// Checks whether an unfinished job may be aborted. A member that may be about to replace its
+    /// data is waited for until it reports that it no longer relies on the old data.
     fn may_be_given_up(&self, member: &MemberName, job: &Operation) -> bool {
         !self.state.is_given_up(member)
             || self
@@ -118,8 +120,8 @@ impl Pass<'_> {
         }
     }
 
-    /// Whether the member runs in another life of its guard than this, and serves: it streams, or
-    /// leads.
+    /// Checks whether the member has restarted under a guard other than `guard`, and is streaming
+    /// or primary.
     pub(super) fn is_back(&self, member: &MemberName, guard: &GuardId) -> bool {
         let report = self.fresh(member).map(|o| &o.report);
         report.is_some_and(|r| {
@@ -133,7 +135,7 @@ impl Pass<'_> {
         })
     }
 
-    /// Begins what is due, and gives up what could not begin within its time.
+    /// Starts scheduled operations that are due, and fails those that could not start in time.
     pub(super) fn begin_scheduled(&self, findings: &mut Vec<Finding>) -> Option<Change> {
         let due = self.state.scheduled.values().filter_map(|op| match &op.kind {
             OperationKind::Later { at, what } if *at <= self.wall => Some((op, *at, what)),
@@ -178,7 +180,7 @@ impl Pass<'_> {
     }
 }
 
-/// How far an operation is, in one clause; empty where nothing is known of it.
+/// Describes the progress of an operation in one clause; empty if unknown.
 pub fn progress(state: &ClusterState, observed: &Observations, op: &Operation) -> String {
     let condition = |m: &MemberName| observed.members.get(m).map(|o| &o.report.condition);
     match &op.kind {
@@ -233,12 +235,13 @@ pub fn progress(state: &ClusterState, observed: &Observations, op: &Operation) -
     }
 }
 
-/// What a member does, with its name; empty where it is not known, which is no progress.
+/// Describes a member's activity, including its name; empty if unknown.
 fn clause(member: &MemberName, condition: Option<&Condition>) -> String {
     of(condition).map(|doing| format!("{member} {doing}")).unwrap_or_default()
 }
 
-/// What a member does, as a clause after its name; `None` where that cannot be seen for a moment.
+/// Describes a member's activity as a clause that follows its name; `None` while it is temporarily
+/// unknown.
 fn of(condition: Option<&Condition>) -> Option<String> {
     Some(match condition {
         None => "has not reported".to_owned(),
@@ -266,7 +269,7 @@ fn of(condition: Option<&Condition>) -> Option<String> {
     })
 }
 
-/// Whether the newest report of a member names a running guard, and which.
+/// Returns the running guard from the member's current report.
 pub(super) fn running_guard(
     observed: &Observations,
     member: &MemberName,

@@ -1,4 +1,5 @@
-//! An open epoch: watching over its holder, and closing it.
+//! Monitors the primary of an open epoch: advances its promotion, and closes the epoch when it
+//! fails.
 
 use quorate_types::{Epoch, Lsn, MemberName};
 
@@ -22,7 +23,7 @@ impl Pass<'_> {
             return Some(change);
         }
         if let Some(change) = self.holder_silent(tenure, findings) {
-            // It may be gone for good: then only another operation helps.
+            // The holder may be permanently down, and then only another operation can help.
             return change.or_else(|| self.operation_overdue(findings));
         }
         if let Some(change) = self.holder_outdated(tenure) {
@@ -72,8 +73,8 @@ impl Pass<'_> {
         }
     }
 
-    /// A member that renews its lease and is never promoted must not hold the cluster for ever, nor
-    /// one that is and never gets through its barrier, though all that it needs stream from it.
+    /// Closes the epoch of a member that renews its lease but is never promoted, or never passes
+    /// its barrier although enough standbys stream from it. It must not block the cluster forever.
     fn promotion_overdue(&self, tenure: &Tenure, findings: &mut Vec<Finding>) -> Option<Change> {
         let (_, seen) = self.observed.epoch_seen.filter(|(e, _)| *e == tenure.epoch)?;
         let overdue = match tenure.stage {
@@ -89,9 +90,9 @@ impl Pass<'_> {
         Some(Change::Close { expect_epoch: tenure.epoch, reason, stopped: false })
     }
 
-    /// Whether a primary does not get through its barrier though enough standbys for its newest
-    /// configuration are there. Its time begins with them: who is rewound or copied first takes as long
-    /// as that takes.
+    /// Checks whether a primary fails to pass its barrier although enough standbys of its newest
+    /// configuration are connected. The timeout starts when they connect, so a preceding rewind or
+    /// clone may take any time.
     fn is_stuck_at_its_barrier(&self, tenure: &Tenure) -> bool {
         let (view, current) = (self.primary_view(tenure), self.state.current_sync());
         let Some((view, current)) = view.zip(current) else { return false };
@@ -103,8 +104,8 @@ impl Pass<'_> {
         !passed && current.members.iter().filter(there).count() >= current.w as usize
     }
 
-    /// Whether the holder's process tree is proven empty: by the record of the very guard that was
-    /// granted the epoch, and of nobody else.
+    /// Checks whether the holder's process tree is proven empty. Only the record of the guard that
+    /// was granted the epoch counts.
     pub(super) fn proven_stop(&self, tenure: &Tenure) -> bool {
         let report = self.observed.members.get(&tenure.member).map(|o| &o.report);
         let any_guard = mutant::without(Mutant::ProofOfAnyGuard);
@@ -113,9 +114,9 @@ impl Pass<'_> {
         })
     }
 
-    /// A proven stop ends the epoch at once.
+    /// Closes the epoch immediately if the holder's stop is proven.
     fn holder_stopped(&self, tenure: &Tenure, findings: &mut Vec<Finding>) -> Option<Change> {
-        // A proof is durable on the member: it does not grow old.
+        // The proof is durable on the member, so the age of the report does not matter.
         let report = &self.observed.members.get(&tenure.member)?.report;
         if !self.proven_stop(tenure) {
             return None;
@@ -135,8 +136,8 @@ impl Pass<'_> {
         Some(Change::Close { expect_epoch: tenure.epoch, reason, stopped: true })
     }
 
-    /// A silent holder is closed where a takeover is likely to succeed. `Some(None)`: it is silent,
-    /// and nothing can be done.
+    /// Closes the epoch of an unreachable holder if a failover is likely to succeed. Returns
+    /// `Some(None)` if it is unreachable but nothing can be done.
     fn holder_silent(
         &self,
         tenure: &Tenure,
@@ -146,7 +147,8 @@ impl Pass<'_> {
         let timing = &self.state.spec.timing;
         let heard = self.ledger.silent_since(self.cluster, tenure.epoch, timing, self.now);
         let silence = self.now.since(heard.max(seen.unwrap_or(self.now)));
-        // A holder that this leader has never heard may have been lost with the one before, an election ago.
+        // A holder that never renewed with this leader may have failed together with the previous
+        // leader, before the election.
         let is_inherited = matches!(tenure.stage, Stage::Active { .. })
             && self.ledger.last_acknowledged(self.cluster, tenure.epoch).is_none();
         let least = if is_inherited { timing.missed() / 3 } else { timing.missed() };
@@ -154,13 +156,14 @@ impl Pass<'_> {
             return None;
         }
         findings.push(Finding::HolderSilent { member: tenure.member.clone(), silence });
-        // A holder that has recorded the end of the epoch never renews it again, also where it
-        // cannot prove that its process tree is gone: only once the epoch is closed can it be sealed,
-        // and count. A record does not grow old.
+        // A holder that has recorded the end of the epoch never renews it again, even if it cannot
+        // prove that its process tree exited. It can be sealed, and count, only once the epoch is
+        // closed. The record is durable, so its age does not matter.
         let report = self.observed.members.get(&tenure.member).map(|o| &o.report);
         let given_up = report.is_some_and(|r| r.ended >= tenure.epoch);
         if !given_up && !failsafe::is_lapsed(self.state, tenure, &self.likely_witnesses()) {
-            // It may be healthy by its peers' promises, and nobody could follow it.
+            // It may still be running under failsafe, and then no successor could be granted an
+            // epoch.
             findings.push(awaiting_peers(tenure));
             return Some(None);
         }
@@ -168,7 +171,7 @@ impl Pass<'_> {
             Some(refusal) => {
                 findings.push(match self.likely_refusal_of(&self.likely(false)) {
                     Some(_) => Finding::TakeoverWouldFail { refusal },
-                    // Only room is missing.
+                    // Only disk space is missing.
                     None => self.awaiting_space(),
                 });
                 Some(None)
@@ -181,9 +184,9 @@ impl Pass<'_> {
         }
     }
 
-    /// Whether a silent holder is not waited for, since its standbys find nobody at its machine: if they are
-    /// so many that no commit can be acknowledged without them, nothing is lost by a false alarm but the
-    /// sessions that wait.
+    /// Checks whether an early failover is allowed because standbys find the holder's host down. If
+    /// no commit can be acknowledged without those standbys, a false alarm costs only the waiting
+    /// sessions.
     fn is_gone(&self, tenure: &Tenure) -> bool {
         if !candidate::may_be_early(self.state) || self.observed.level < Level::SECOND {
             return false;
@@ -199,7 +202,7 @@ impl Pass<'_> {
         candidate::choose(self.state, &alone, None, Proof::Silence).is_ok()
     }
 
-    /// Why a takeover would be refused if every standby that answers now were sealed now.
+    /// Returns why a failover would be refused if all reporting standbys were sealed now.
     pub(super) fn likely_refusal(&self) -> Option<Refusal> {
         let everybody = self.likely(false);
         let best = candidate::choose(self.state, &everybody, None, Proof::Quorum);
@@ -214,7 +217,8 @@ impl Pass<'_> {
         self.likely_refusal_of(&self.likely(true))
     }
 
-    /// What the standbys that answer now would be, sealed; with `room`, only those that have some.
+    /// Predicts the seals of all reporting standbys. With `room`, includes only those with free
+    /// disk space.
     pub(super) fn likely(&self, room: bool) -> Vec<Sealed> {
         self.state
             .members
@@ -228,13 +232,13 @@ impl Pass<'_> {
                     member: name.clone(),
                     guard: report.guard.clone().unwrap_or_else(|| tenure_guard(self.state)),
                     promised: self.state.epoch.next(),
-                    // Not known while it does not stream; it may well be that of the primary.
+                    // Unknown while it is not streaming, so assume the primary's epoch.
                     wal_epoch: match view.wal_epoch {
                         Epoch(0) => self.state.lineage.last().map_or(Epoch(0), |e| e.epoch),
                         known => known.min(self.state.epoch),
                     },
                     lsn: view.flushed,
-                    // The member of the epoch counts as its holder once that is closed.
+                    // The epoch's member counts as having held it once the epoch is closed.
                     held: match &self.state.tenure {
                         Some(t) if t.member == *name => t.epoch,
                         _ => view.held.min(self.state.epoch),
@@ -246,9 +250,10 @@ impl Pass<'_> {
             .collect()
     }
 
-    /// Who would be sealed soon, whether it may lead or not. A standby that replays late is sealed
-    /// once it has replayed all that it held back: a primary that its peers keep is not ended for
-    /// that. Where such a standby is the last peer, the operator takes its delay away.
+    /// Returns the members that would be sealed soon, whether promotable or not. Delayed standbys
+    /// are excluded: one is sealed only after it has replayed all delayed WAL, which is no reason
+    /// to stop a primary that runs under failsafe. If it is the last peer, the operator must remove
+    /// its delay.
     fn likely_witnesses(&self) -> Witnesses {
         let next = self.state.epoch.next();
         let soon = self.state.members.iter().filter(|(name, member)| {
@@ -268,13 +273,14 @@ impl Pass<'_> {
         }
     }
 
-    /// How far the last primary that wrote is known to have been, where the operator allows a
-    /// member to be short of that.
+    /// Returns the last known LSN of the last primary that wrote WAL, if `max_lag_bytes` lets a
+    /// candidate be behind it.
     pub(super) fn primary_end(&self) -> Option<Lsn> {
         self.state.spec.max_lag_bytes?;
         let wrote = self.state.lineage.last()?.epoch;
         let of = |end: Option<(Epoch, Lsn)>| end.filter(|(e, _)| *e == wrote).map(|(_, lsn)| lsn);
-        // What a standby heard may be long ago: it only adds to what the primary itself has said.
+        // A standby's information may be stale, so it can only raise an LSN that the primary
+        // reported itself.
         let told = of(self.observed.primary_told).max(of(self.state.primary_end))?;
         Some(told.max(of(self.observed.primary_end).unwrap_or_default()))
     }

@@ -1,4 +1,5 @@
-//! Operations of the operator: whether they can be started, and their way through an epoch.
+//! Preconditions of operator-requested operations (switchover, failover, reinitialization), and
+//! their progress while a primary is active.
 
 use std::time::Duration;
 
@@ -26,7 +27,7 @@ impl Pass<'_> {
     ) -> Option<Change> {
         let op = self.state.operation.as_ref()?;
         if op.epoch != tenure.epoch {
-            // An epoch between was closed for another reason; this one is active.
+            // An intermediate epoch was closed for another reason, and this one is now active.
             let outcome = operation::outcome(op, &tenure.member);
             return Some(Change::FinishOperation { operation: op.id, outcome });
         }
@@ -42,12 +43,12 @@ impl Pass<'_> {
             _ if waited >= stop_deadline(op) => {
                 Some(format!("the primary did not stop within {} s", waited.as_secs()))
             }
-            // It stops itself.
+            // An in-place restart: the target is the primary that stops.
             _ if *target == tenure.member => None,
-            // A leader that is new has not heard of anybody yet.
+            // A newly elected leader has no reports yet.
             None if self.now.since(self.ledger.elected()) <= FRESH => None,
             None => Some(format!("{target} does not report any more")),
-            // Unknown is not absent: the deadline bounds it.
+            // An unknown state is not a failure; the deadline bounds the wait.
             Some(o) => match &o.report.condition {
                 Condition::Standby(_) | Condition::Unknown | Condition::Starting => None,
                 _ => Some(format!("{target} is not a running standby any more")),
@@ -68,21 +69,21 @@ impl Pass<'_> {
 }
 
 impl Pass<'_> {
-    /// For how long this leader has seen the operation under way.
+    /// Returns the time since this leader first saw the operation running.
     pub(super) fn since_seen(&self, op: &Operation) -> Option<Duration> {
         self.observed.operations_seen.get(&op.id).map(|at| self.now.since(*at))
     }
 
-    /// For how long this leader has seen that the primary is to leave its role; for operations by
-    /// which nobody does so in order, how long it has seen them.
+    /// Returns the time since this leader saw the handover request or, for operations without a
+    /// handover, since it first saw the operation.
     pub(super) fn since_handover(&self, op: &Operation) -> Option<Duration> {
         let handing = self.observed.handover_seen.filter(|(id, _)| *id == op.id);
         handing.map(|(_, at)| self.now.since(at)).or_else(|| self.since_seen(op))
     }
 }
 
-/// How long a primary that is to leave its role may go on. It is told to the operator as a failure,
-/// so it must be longer than an agent tries.
+/// Returns how long the primary may take to stop for a handover. Exceeding it is reported as a
+/// failure, so it must be longer than the agent's own attempts.
 fn stop_deadline(op: &Operation) -> Duration {
     match op.kind {
         OperationKind::RestartPrimary { .. } => {
@@ -92,7 +93,7 @@ fn stop_deadline(op: &Operation) -> Duration {
     }
 }
 
-/// How long nobody may be found, or be on the way, before the operation is given up as one.
+/// Returns how long finding and promoting a candidate may take before the operation fails.
 pub(super) fn takeover_deadline(op: &Operation) -> Duration {
     match op.kind {
         OperationKind::RestartPrimary { .. } | OperationKind::Restore { .. } => {
@@ -102,115 +103,87 @@ pub(super) fn takeover_deadline(op: &Operation) -> Duration {
     }
 }
 
-/// A reason why an operation is not started.
+/// A reason why an operation cannot start.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OperationProblem {
-    /// The cluster has no active primary.
     #[error("the cluster has no active primary to take over from in order")]
     NoPrimary,
-    /// No such member.
     #[error("there is no member named {0}")]
     UnknownMember(MemberName),
-    /// The target is the primary.
     #[error("{0} is the primary already")]
     AlreadyPrimary(MemberName),
-    /// Another operation is under way.
     #[error("operation {0} is under way")]
     OperationUnderWay(u64),
-    /// The target is tagged.
     #[error("{0} is tagged nofailover, or applies WAL late")]
     Tagged(MemberName),
-    /// The target does not report.
     #[error("{0} does not report")]
     Silent(MemberName),
-    /// The target does not stream.
     #[error("{0} does not stream from the primary")]
     NotStreaming(MemberName),
-    /// The target's data is a copy that is not proven yet.
+    /// The target was cloned or rewound and does not count in quorums yet.
     #[error("{0} was copied and has not caught up since")]
     Unproven(MemberName),
-    /// The target's disk is full.
     #[error("the disk of {0} is as good as full")]
     NoSpace(MemberName),
-    /// The target lets no client in.
+    /// The target refuses all client connections.
     #[error("{0} lets no client in: see its alarm new-connection in `hactl status`")]
     Barred(MemberName),
     /// A readiness check of the target fails.
     #[error("{member} is not ready to be promoted: {error}")]
     NotReady {
-        /// The target.
         member: MemberName,
         /// The text of the alarm.
         error: String,
     },
-    /// The target's agent knows less than what is in use.
     #[error("hanode on the node of {0} is of an older version than the features in use")]
     Outdated(MemberName),
-    /// A node does not know the operation.
     #[error("a node of this control plane is of an older version, which does not know this")]
     OlderNodes,
-    /// The target is behind.
     #[error("{member} is {lag_bytes} bytes behind, and at most {max_bytes} are allowed")]
-    Lagging {
-        /// Who.
-        member: MemberName,
-        /// By how much.
-        lag_bytes: u64,
-        /// The bound.
-        max_bytes: u64,
-    },
-    /// Clients use slots on the primary of which the target has no copy yet.
+    Lagging { member: MemberName, lag_bytes: u64, max_bytes: u64 },
     #[error("{member} has no copy yet of slots that clients use on the primary: {slots}")]
     SlotsMissing {
-        /// Who.
         member: MemberName,
-        /// Their names.
+        /// Names of the missing slots.
         slots: String,
     },
-    /// The read quorum would not hold after it.
+    /// There would be no read quorum after the primary stopped.
     #[error("after the primary stopped no member could be promoted: {0}")]
     NoQuorum(Refusal),
-    /// No member is fit.
     #[error("no standby is fit to become primary")]
     NoTarget,
-    /// Nothing happens by itself now.
     #[error("the cluster is paused by {0}")]
     Paused(String),
-    /// The member has a job.
+    /// The member already has a job.
     #[error("{member} is busy with operation {id}")]
     Busy {
-        /// Who.
         member: MemberName,
-        /// With which operation.
+        /// ID of the job.
         id: u64,
     },
-    /// It is for standbys only.
+    /// The operation applies only to standbys.
     #[error("{0} is the primary")]
     IsPrimary(MemberName),
-    /// Nobody has to be restarted.
     #[error("no member has settings that wait for a restart, or replaced binaries")]
     NothingPending,
-    /// Nothing of it runs.
     #[error("PostgreSQL of {0} does not run")]
     NotRunning(MemberName),
-    /// Commits would wait, or could not be proven, without it.
+    /// Without this member, commits would wait or could not be proven durable.
     #[error(
         "without {member} fewer than {floor} standbys could confirm commits, and write_quorum_min \
          is {floor}"
     )]
     Needed {
-        /// Who.
         member: MemberName,
-        /// The least number of confirmations.
+        /// Minimum number of acknowledgments.
         floor: u32,
     },
-    /// The primary is healthy.
     #[error("{0} is a healthy primary, which a failover would end without need")]
     PrimaryHealthy(MemberName),
 }
 
 impl OperationProblem {
-    /// The rule that it is.
+    /// Returns the violated rule.
     pub fn rule(&self) -> Rule {
         match self {
             OperationProblem::NoPrimary => rule!("switchover.primary"),
@@ -241,7 +214,7 @@ impl OperationProblem {
     }
 }
 
-/// Whether a switchover can be started now, and to whom.
+/// Checks whether a switchover can start now, and returns its target.
 pub fn switchover_check(
     state: &ClusterState,
     observed: &Observations,
@@ -251,7 +224,7 @@ pub fn switchover_check(
     switchover_check_with(state, observed, target, Slots::Needed, now)
 }
 
-/// The same, where the operator may give up slots of clients.
+/// Like `switchover_check`, but the operator may choose to lose client slots.
 pub fn switchover_check_with(
     state: &ClusterState,
     observed: &Observations,
@@ -263,16 +236,16 @@ pub fn switchover_check_with(
     best_target(state, observed, target, slots, now)
 }
 
-/// What becomes of slots that clients use, and of which the next primary has no copy yet.
+/// How a switchover treats client slots that are not yet synchronized to the target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Slots {
-    /// Nobody takes over without them.
+    /// The switchover is refused without them.
     Needed,
-    /// Their clients begin anew.
+    /// The slots are lost, and their clients must start over.
     GivenUp,
 }
 
-/// Nothing stands against any operation that changes the primary.
+/// Checks that no cluster-wide operation is running and the cluster is not paused.
 pub(super) fn free(state: &ClusterState) -> Result<(), Vec<OperationProblem>> {
     if let Some(op) = &state.operation {
         return Err(vec![OperationProblem::OperationUnderWay(op.id)]);
@@ -283,7 +256,7 @@ pub(super) fn free(state: &ClusterState) -> Result<(), Vec<OperationProblem>> {
     Ok(())
 }
 
-/// Who would be primary after this one left its role in order.
+/// Validates the requested switchover target, or chooses the best one.
 pub(super) fn best_target(
     state: &ClusterState,
     observed: &Observations,
@@ -324,8 +297,8 @@ pub(super) fn best_target(
     }
 }
 
-/// Slots that standbys copy, and `target` has not yet. Others are lost with the primary whoever is
-/// next: nothing waits for them.
+/// Returns a problem if `target` lacks slots that standbys synchronize. Other slots are lost
+/// whichever standby is promoted, so they are not waited for.
 fn missing_slots(
     state: &ClusterState,
     observed: &Observations,
@@ -416,7 +389,7 @@ pub(super) fn target_problems(
     problems
 }
 
-/// Whether a failover by hand can be started now.
+/// Checks whether a manual failover can start now.
 pub fn failover_check(
     state: &ClusterState,
     observed: &Observations,
@@ -444,7 +417,7 @@ pub fn failover_check(
     if state.tenure.is_none() {
         problems.push(OperationProblem::NoPrimary);
     }
-    // Healthy: it renews, and it says so.
+    // A primary is healthy if it renews its lease and reports itself as primary.
     let renews = ledger_silence.is_some_and(|s| s < state.spec.timing.suspect());
     if let Some(primary) = state.active_primary()
         && renews
@@ -456,7 +429,7 @@ pub fn failover_check(
     if problems.is_empty() { Ok(()) } else { Err(problems) }
 }
 
-/// Whether `member` can be copied anew now: what it has is given up for that.
+/// Checks whether `member` can be reinitialized now, which discards its data.
 pub fn reinitialise_check(
     state: &ClusterState,
     observed: &Observations,
@@ -470,7 +443,7 @@ pub fn reinitialise_check(
         }
         let floor = state.spec.write_quorum_min;
         let primary = state.active_primary();
-        // Those that are there to confirm instead.
+        // Standbys that can acknowledge commits in its place.
         let others = state.members.iter().filter(|(name, m)| {
             let able = primary.is_some_and(|p| *name != p && m.may_confirm(p));
             let there = fresh(observed, name, now).is_some_and(|o| {
@@ -478,7 +451,8 @@ pub fn reinitialise_check(
             });
             *name != member && able && there && state.reinitialisation_of(name).is_none()
         });
-        // One whose data is not to be seen confirms nothing now, and has no other way back.
+        // A member whose data is inaccessible acknowledges nothing anyway, and has no other way to
+        // recover.
         let unseen = fresh(observed, member, now).is_some_and(|o| {
             (&o.report.data, &o.report.condition) == (&Data::Unknown, &Condition::Down)
         });
@@ -490,7 +464,7 @@ pub fn reinitialise_check(
     if problems.is_empty() { Ok(()) } else { Err(problems) }
 }
 
-/// What stands against any job of a standby.
+/// Returns the problems that prevent any job on this standby.
 pub(super) fn standby_problems(state: &ClusterState, member: &MemberName) -> Vec<OperationProblem> {
     if !state.members.contains_key(member) {
         return vec![OperationProblem::UnknownMember(member.clone())];

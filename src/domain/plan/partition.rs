@@ -18,9 +18,11 @@ use crate::state::{CloseReason, Tenure};
 const BLOCKED_MIN: Duration = Duration::from_secs(10);
 /// Minimum time between two such failovers.
 const FAILOVER_INTERVAL: Duration = Duration::from_secs(300);
-/// How long the replaced primary is no candidate. After that it is better than no primary.
+/// How long the replaced primary is excluded as a candidate. After that, it is better than no
+/// primary.
 const EXCLUDED_FOR: Duration = Duration::from_secs(10);
-/// After a failover for a lost lease, a network outage has to last `suspect_ms` for this long.
+/// For this long after a failover for a lost lease, a network outage must last `suspect_ms` to
+/// cause another.
 const DAMPING: Duration = Duration::from_secs(60);
 
 impl Pass<'_> {
@@ -83,7 +85,8 @@ impl Pass<'_> {
         closed.and_then(|t| t.closed.as_ref()).is_some_and(|c| c.reason == CloseReason::Unreachable)
     }
 
-    /// That primary has the most WAL, so it would win the failover if it were sealed first.
+    /// Checks whether `member` is the just-replaced unreachable primary. It has the most WAL, so it
+    /// would win the failover if it were sealed first.
     pub(super) fn is_excluded(&self, member: &MemberName) -> bool {
         let closed = self.observed.closed_seen.map_or(self.now, |(_, at)| at);
         self.was_unreachable(member) && self.now.since(closed) < EXCLUDED_FOR
@@ -94,8 +97,8 @@ impl Pass<'_> {
         self.time_left(CloseReason::LeaseLost, DAMPING).is_some() && !without(Mutant::NoDamping)
     }
 
-    /// The rest of `interval` after the last epoch that was closed for `reason`. It uses the history and
-    /// wall time so that it survives an election.
+    /// Returns what remains of `interval` since the last epoch was closed for `reason`. It uses the
+    /// history and wall time so that it survives an election.
     fn time_left(&self, reason: CloseReason, interval: Duration) -> Option<Duration> {
         let last = self.state.history.iter().rev().find(
             |event| matches!(&event.kind, EventKind::EpochClosed { reason: r, .. } if *r == reason),

@@ -1,7 +1,7 @@
-//! The order of candidates by fitness, and catch-up where the fittest one lacks WAL.
+//! Ranks failover candidates by fitness, and orders a catch-up if the fittest one lacks WAL.
 //!
-//! Fitness never overrides the read quorum: an unfit member stays a witness of the WAL that it has,
-//! and is promoted if nobody else can be.
+//! Fitness never overrides the read quorum: an unfit member remains a witness of its WAL, and is
+//! promoted if no other member can be.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -30,11 +30,11 @@ enum Handicap {
     None,
     /// A readiness check fails.
     Unready,
-    /// No other standby can connect to it, so nobody would acknowledge its commits.
+    /// No other standby can connect to it, so none would acknowledge its commits.
     Unreachable,
-    /// Its promotion failed at this time. Members that all fail take turns.
+    /// The member's promotion failed at this time. If all members fail, they are retried in turn.
     Failed(BootTime),
-    /// Its disk is full. It is never promoted.
+    /// The member's disk is full, so it is never promoted.
     NoSpace,
 }
 
@@ -46,7 +46,7 @@ pub(super) enum Selection {
     CatchUp(CatchUp),
 }
 
-/// The failed readiness checks of a standby that count against it now.
+/// Returns the failed readiness checks that currently count against a standby.
 pub(super) fn readiness_failures<'a>(
     state: &ClusterState,
     observed: &'a Observations,
@@ -177,20 +177,21 @@ impl Pass<'_> {
         })
     }
 
-    /// The catch-up that is worth waiting for, if one is under way.
+    /// Returns a finding if a running catch-up is worth waiting for.
     pub(super) fn awaited_catch_up(&self) -> Option<Finding> {
         let order = catch_up::current(self.state)?;
         let (_, seen) = self.observed.catch_up_seen.as_ref()?;
         let timeout = match (self.sealed(&order.member), self.fresh(&order.member)) {
             (Some(sealed), _) if sealed.end() >= order.source.end() => return None,
-            // Its agent seals it again as soon as the stream stalls.
+            // The member's agent seals it again as soon as the stream stalls.
             (None, Some(o)) if o.report.condition == Condition::Starting => CATCH_UP_TIMEOUT,
             _ => CATCH_UP_START_TIMEOUT,
         };
         (self.now.since(*seen) < timeout).then(|| catching_up(order))
     }
 
-    /// A fitter standby than `chosen` that is about to be sealed, and is worth a short wait.
+    /// Returns a finding if a fitter standby than `chosen` is about to be sealed and is worth a
+    /// short wait.
     pub(super) fn awaited_fitter(&self, chosen: &MemberName) -> Option<Finding> {
         let (_, closed) = self.observed.closed_seen?;
         let handicap = self.handicap(chosen);

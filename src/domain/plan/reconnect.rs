@@ -29,7 +29,7 @@ pub fn standby_is_reconnecting(
             own.streaming.is_none()
                 || !primary.standbys.get(member).is_some_and(|seen| seen.streaming)
         }
-        // Its PostgreSQL is still connected, so only the agent's report is missing.
+        // The standby is still connected, so only the agent's report is missing.
         None | Some(Condition::Unknown) => primary.standbys.contains_key(member),
         _ => false,
     })

@@ -1,4 +1,4 @@
-//! Members that leave, and clusters that are removed: what stands against it, and the way out.
+//! Plans member removals, and checks the preconditions for removing a member or a cluster.
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ use crate::observation::{Condition, Observations};
 use crate::state::{ClusterState, SynchronousMode, Tenure};
 
 impl Pass<'_> {
-    /// Removes members that are in no configuration any more. The planner's ordinary change of the
-    /// configuration leaves them out.
+    /// Finishes the removal of members that are in no synchronous configuration any more. The
+    /// regular synchronous configuration change drops them first.
     pub(super) fn attend_removals(
         &self,
         tenure: &Tenure,
@@ -55,8 +55,8 @@ impl Pass<'_> {
     }
 }
 
-/// What the leader sees that stands against the removal of a member; what the agreed state says
-/// against it, `apply` knows.
+/// Checks a member removal against the leader's observations. `apply` checks it against the
+/// replicated state.
 pub fn member_removal_check(
     state: &ClusterState,
     observed: &Observations,
@@ -64,7 +64,7 @@ pub fn member_removal_check(
     now: BootTime,
 ) -> Result<(), MembershipRefusal> {
     if let Some(tenure) = state.open_tenure().filter(|t| t.failsafe && t.peers.contains(member)) {
-        // Peers that are gone for good bear no witness.
+        // A peer that is permanently down cannot serve as a witness.
         let answers = |m: &&MemberName| *m != member && fresh(observed, m, now).is_some();
         if !tenure.peers.iter().any(|peer| answers(&peer)) {
             let (member, holder) = (member.clone(), tenure.member.clone());
@@ -98,14 +98,14 @@ pub fn member_removal_check(
 /// Members of a cluster that are not known to be down.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NotDown {
-    /// Those that run, by their own fresh reports.
+    /// Members whose current report shows them running.
     pub running: Vec<MemberName>,
-    /// Those that have not been heard of just now: they may run.
+    /// Members without a current report, which may be running.
     pub silent: Vec<MemberName>,
 }
 
 impl NotDown {
-    /// What that says against the removal of the cluster.
+    /// Refuses the removal of the cluster if any member may be running.
     pub fn check(self) -> Result<(), MembershipRefusal> {
         match self {
             Self { running, .. } if !running.is_empty() => {
@@ -119,8 +119,8 @@ impl NotDown {
     }
 }
 
-/// Who of a cluster is not known to be down. Only a fresh report says so: a leader that has just
-/// begun has none.
+/// Returns the members that are not known to be down. Only a current report proves that, and a
+/// newly elected leader has none.
 pub fn members_not_down(state: &ClusterState, observed: &Observations, now: BootTime) -> NotDown {
     let mut out = NotDown::default();
     for name in state.members.keys() {

@@ -11,11 +11,12 @@ use crate::command::Change;
 use crate::observation::Condition;
 use crate::readiness::{AUTOMATIC_RESTART, has_replaced_binaries};
 
-/// A restart that failed, was canceled or did not help is not repeated sooner.
+/// Minimum time before repeating a restart that failed, was canceled or did not help.
 const RETRY_INTERVAL: Duration = Duration::from_secs(300);
 
 impl Pass<'_> {
-    /// Restarts one such standby, if nothing else is going on and commits do not need it.
+    /// Restarts one standby with replaced binaries, if no operation is running and commits do not
+    /// need it.
     pub(super) fn restart_replaced(&self) -> Option<Change> {
         let state = self.state;
         let busy = state.under_way().next().is_some() || state.syncs.len() > 1;

@@ -1,4 +1,4 @@
-//! Restarts: whether one can begin, and the steps of a rolling one.
+//! Restart preconditions, and the steps of a rolling restart.
 
 use std::collections::BTreeMap;
 
@@ -15,8 +15,8 @@ use crate::readiness::has_replaced_binaries;
 use crate::state::{ClusterState, Operation, Outcome, Tenure};
 
 impl Pass<'_> {
-    /// The next step of a rolling restart: one standby after the other, each only while all others
-    /// stream; then the primary, by a switchover where anybody can take over.
+    /// Plans the next step of a rolling restart. Standbys restart one at a time, each only while
+    /// all others stream. The primary is last, by switchover if any standby can be promoted.
     pub(super) fn roll(
         &self,
         op: &Operation,
@@ -34,7 +34,7 @@ impl Pass<'_> {
         let rolling = |text: String| Finding::Rolling { operation: op.id, text };
         let standbys = guards.iter().filter(|(m, _)| **m != tenure.member);
         let left = standbys.filter(|(m, guard)| !self.is_back(m, guard));
-        // Whoever was told to restart is waited for, before the next is told.
+        // Wait for the member that is restarting before starting the next.
         if let Some((member, _)) = left.clone().find(|(m, _)| Some(*m) == at) {
             findings.push(rolling(format!("waiting for {member} to be back")));
             return None;
@@ -59,10 +59,11 @@ impl Pass<'_> {
         if old.is_none() {
             return finish(Outcome::Completed);
         }
-        // It is one after the other: nobody else leads as long as this operation is under way.
+        // The primary cannot change while this operation runs.
         let others = self.state.members.iter().filter(|(m, _)| **m != tenure.member);
         let alone = !others.clone().any(|(_, m)| m.may_lead());
-        // Nobody is there to say whether one that is never copied is needed.
+        // A slot may never be synchronized and no operator is there to decide, so the wait is
+        // bounded.
         let slots = match self.since_seen(op)? < SLOTS_WAIT {
             true => Slots::Needed,
             false => Slots::GivenUp,
@@ -84,8 +85,8 @@ impl Pass<'_> {
         }
     }
 
-    /// Whether all other standbys that count stream, so that this one can be missed; else who does
-    /// not.
+    /// Checks that all other synchronous standbys stream, so that `member` can restart. Otherwise
+    /// returns the member to wait for.
     fn spared<'a>(&'a self, member: &MemberName, tenure: &Tenure) -> Result<(), &'a MemberName> {
         let view = self.primary_view(tenure);
         let streams = |m: &MemberName| {
@@ -102,8 +103,8 @@ impl Pass<'_> {
     }
 }
 
-/// Whether a restart would change a setting or the binaries of this member. A setting that its data
-/// needs is not lowered by any number of restarts.
+/// Checks whether a restart would change this member's settings or binaries. Restarts never lower a
+/// setting that its data requires.
 fn waits_for_restart(observed: &Observations, member: &MemberName, now: BootTime) -> bool {
     let Some(observed) = fresh(observed, member, now) else { return false };
     let pending = &observed.report.settings.pending;
@@ -112,19 +113,19 @@ fn waits_for_restart(observed: &Observations, member: &MemberName, now: BootTime
     (helps && waits) || has_replaced_binaries(&observed.report)
 }
 
-/// Whether all members that run have said what the specification in force asks of them: only then is
-/// it known who waits for a restart.
+/// Checks whether all running members have reported on the current spec revision. Only then is it
+/// known which have a pending restart.
 pub fn settings_are_known(state: &ClusterState, observed: &Observations, now: BootTime) -> bool {
     state.members.keys().filter_map(|member| fresh(observed, member, now)).all(|o| {
         let settings = &o.report.settings;
         let refuses = settings.refused.as_ref().is_some_and(|r| r.revision == state.spec_revision);
-        // One that never said anything of it does not run, or cannot know.
+        // Revision 0 means that the member is not running or cannot tell.
         settings.revision == 0 || settings.revision >= state.spec_revision || refuses
     })
 }
 
-/// Whether a restart can begin now, and what it is. `member` is whom, or `None` for all, of which
-/// `pending_only` leaves those that wait for one.
+/// Checks whether a restart can start now, and returns it. `member` is `None` for a rolling
+/// restart, which `pending_only` limits to members with a pending restart.
 pub fn restart_check(
     state: &ClusterState,
     observed: &Observations,

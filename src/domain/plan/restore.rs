@@ -1,4 +1,4 @@
-//! A restore: from the look at the data until that is granted the next epoch.
+//! Plans an in-place restore, from checking the restored data to granting it the next epoch.
 
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ use crate::level::Level;
 use crate::observation::{Observations, Restored, Sealed};
 use crate::state::{CloseReason, ClusterState, Operation, Outcome, Tenure};
 
-/// How long the member may be silent, or not say whether it has the data, before the operation is
-/// given up: meanwhile nobody else is promoted.
+/// How long the member may be unreachable, or fail to report on its restored data, before the
+/// operation fails. No other member is promoted meanwhile.
 const ANSWER: Duration = Duration::from_secs(30);
 
 impl Pass<'_> {
-    /// Closes the epoch once the member has seen that its restored data is there.
+    /// Closes the epoch once the member reports that its restored data is present.
     pub(super) fn begin_restore(
         &self,
         tenure: &Tenure,
@@ -36,7 +36,7 @@ impl Pass<'_> {
         Some(Change::Close { expect_epoch: tenure.epoch, reason, stopped: false })
     }
 
-    /// Ends a restore that does not get on. What is there goes on.
+    /// Fails a restore that makes no progress. The cluster continues with its existing data.
     pub(super) fn restore_problem(&self, findings: &mut Vec<Finding>) -> Option<Change> {
         let (op, member) = self.state.restoring()?;
         let observed = self.observed.members.get(member);
@@ -55,7 +55,7 @@ impl Pass<'_> {
         Some(Change::FinishOperation { operation: op.id, outcome: Outcome::Failed { why } })
     }
 
-    /// What the member says of its restored data.
+    /// Returns the member's report on its restored data for this operation.
     fn restored(&self, op: &Operation, member: &MemberName) -> Option<&Restored> {
         let restored = self.observed.members.get(member)?.report.restored.as_ref()?;
         (restored.operation == op.id).then_some(restored)
@@ -66,7 +66,7 @@ impl Pass<'_> {
         Finding::Working { member: member.clone(), operation: op.id, text }
     }
 
-    /// The restored data, sealed. Nobody else is a candidate meanwhile.
+    /// Returns the seal of the restored data. No other member is a candidate during a restore.
     pub(super) fn restored_candidate(
         &self,
         op: &Operation,
@@ -79,7 +79,7 @@ impl Pass<'_> {
     }
 }
 
-/// Whether `member` can go on from restored data now.
+/// Checks whether `member` can become primary from restored data now.
 pub fn restore_check(
     state: &ClusterState,
     observed: &Observations,

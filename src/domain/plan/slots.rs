@@ -1,4 +1,4 @@
-//! Slots that clients use on the primary: what they would not find on the next one.
+//! Finds client replication slots of the primary that a switchover target lacks.
 
 use quorate_types::{BootTime, MemberName};
 
@@ -7,10 +7,10 @@ use crate::level::Level;
 use crate::observation::{CLIENT_SLOTS_MAX, ClientSlot, Observations};
 use crate::state::ClusterState;
 
-/// So many names are listed in one text.
+/// Maximum number of slot names in one message.
 const NAMES_MAX: usize = 8;
 
-/// Slots of the primary that `target` does not have now, and would lack as the primary.
+/// Returns the primary's slots that `target` would lack if it were promoted now.
 pub fn lacked_slots<'a>(
     state: &ClusterState,
     observed: &'a Observations,
@@ -21,7 +21,7 @@ pub fn lacked_slots<'a>(
     let (Some(primary), Some(own)) = (state.active_primary().and_then(of), of(target)) else {
         return Vec::new();
     };
-    // Older versions say nothing of theirs, and nobody says all where there are too many.
+    // Older versions do not report their slots, and a full list may be truncated.
     if own.about.level < Level::SECOND || own.slots.len() >= CLIENT_SLOTS_MAX {
         return Vec::new();
     }
@@ -29,7 +29,7 @@ pub fn lacked_slots<'a>(
     primary.slots.iter().filter(|s| !has(&s.name)).collect()
 }
 
-/// Names of slots for a text, not more than a person reads.
+/// Formats slot names for a message, truncating long lists.
 pub(super) fn listed<'a>(slots: impl Iterator<Item = &'a ClientSlot>) -> String {
     let names: Vec<String> = slots.map(ToString::to_string).collect();
     let more = names.len().saturating_sub(NAMES_MAX);

@@ -1,4 +1,4 @@
-//! Room on disks: who has none, and who would take over if there were some.
+//! Disk space checks for failover candidates.
 
 use quorate_types::space::Level;
 use quorate_types::{Epoch, Lsn, MemberName};
@@ -7,14 +7,14 @@ use super::{Finding, Pass, tenure_guard};
 use crate::observation::Sealed;
 
 impl Pass<'_> {
-    /// Whether a member is not known to be out of room: where the disk is full a promotion would
-    /// fail at once, and then the next one.
+    /// Returns false if the member's disk is known to be full. Its promotion would fail
+    /// immediately, and so would a retry.
     pub(super) fn has_space(&self, member: &MemberName) -> bool {
         self.fresh(member).is_none_or(|o| o.report.disks.level() > Level::Critical)
     }
 
-    /// What the evidence would be if there were room everywhere, as far as it is of use for a
-    /// finding: PostgreSQL may not even start on a full disk, and then nobody knows how far it is.
+    /// Adds placeholder seals for members with full disks, for use in findings only. PostgreSQL may
+    /// not even start on a full disk, so their LSN may be unknown.
     pub(super) fn with_those_without_space(&self, sealed: &[Sealed]) -> Vec<Sealed> {
         let mut all = sealed.to_vec();
         for (name, member) in &self.state.members {
@@ -39,7 +39,7 @@ impl Pass<'_> {
         all
     }
 
-    /// Everybody who might take over, and has no room.
+    /// Returns a finding that lists the promotable members with full disks.
     pub(super) fn awaiting_space(&self) -> Finding {
         let leaders = self.state.members.iter().filter(|(_, m)| m.may_lead());
         let full = leaders.filter(|(name, _)| !self.has_space(name));

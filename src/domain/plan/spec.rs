@@ -1,4 +1,4 @@
-//! A specification that PostgreSQL refuses is taken back.
+//! Rolls back a spec revision that PostgreSQL rejects.
 
 use quorate_types::MemberName;
 
@@ -7,10 +7,10 @@ use crate::command::Change;
 use crate::specification::RefusedSpec;
 
 impl Pass<'_> {
-    /// Goes back from a revision that the active primary refuses, or most of all members. One member
-    /// that is late or sick keeps its own last good settings, and takes nobody along. What is said
-    /// of an older revision is settled, and a roll-back is never rolled back itself: two members that
-    /// want different ones would go on for ever.
+    /// Rolls back a revision that the active primary, or a majority of members, rejects. A single
+    /// lagging or unhealthy standby just keeps its last good settings. Rejections of older
+    /// revisions are ignored. A rollback is never rolled back, because two members that need
+    /// different revisions would alternate forever.
     pub(super) fn roll_back_spec(&self, findings: &mut Vec<Finding>) -> Option<Change> {
         let revision = self.state.spec_revision;
         let refused = |member| {
@@ -34,7 +34,7 @@ impl Pass<'_> {
         })
     }
 
-    /// For whom the specification goes back, and to which revision.
+    /// Returns the member that triggers the rollback, its rejection, and the target revision.
     fn roll_back_to<'r>(
         &self,
         refusing: &[(&'r MemberName, &'r RefusedSpec)],

@@ -1,4 +1,4 @@
-//! Who would be primary next, and why not the others.
+//! Lists the standbys as switchover candidates, with the reasons against each.
 
 use quorate_types::{BootTime, MemberName};
 
@@ -6,18 +6,18 @@ use super::operation::{OperationProblem, Slots, best_target, target_problems};
 use crate::observation::Observations;
 use crate::state::ClusterState;
 
-/// A standby, as a switchover would judge it now.
+/// A standby evaluated as a switchover target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Successor {
-    /// Who.
     pub member: MemberName,
-    /// Whether it would be chosen.
+    /// Whether a switchover would choose it.
     pub is_next: bool,
-    /// What stands against it. Empty for one that could be chosen as well.
+    /// Reasons why it cannot be the target; empty if it is eligible.
     pub problems: Vec<OperationProblem>,
 }
 
-/// All standbys: the next primary first, then those that could be it as well. Empty without a primary.
+/// Returns all standbys: the next primary first, then the other eligible ones. Empty without an
+/// active primary.
 pub fn successors(state: &ClusterState, observed: &Observations, now: BootTime) -> Vec<Successor> {
     let Some(primary) = state.active_primary() else { return Vec::new() };
     let next = best_target(state, observed, None, Slots::Needed, now).ok();

@@ -1,4 +1,5 @@
-//! The synchronous configuration: who should count, and the joint change towards it.
+//! Plans the synchronous configuration: which standbys should acknowledge commits, and the joint
+//! change to get there.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -33,7 +34,7 @@ impl Pass<'_> {
         })
     }
 
-    /// Who should count, and the change towards it.
+    /// Proposes a change if the desired synchronous configuration differs from the current one.
     pub(super) fn sync_change(
         &self,
         tenure: &Tenure,
@@ -44,7 +45,7 @@ impl Pass<'_> {
         let view = view?;
         let lag_max = self.state.spec.sync_lag_bytes_max;
         let near = |name: &MemberName, p: &StandbyProgress| {
-            // One that lagged comes back only once it has nearly caught up.
+            // Hysteresis: a standby that lagged rejoins only once it has nearly caught up.
             let max = if current.members.contains(name) { lag_max } else { lag_max / 4 };
             p.streaming && view.lag_bytes(p) <= max
         };
@@ -67,7 +68,7 @@ impl Pass<'_> {
             findings.push(Finding::CommitsWait { config: config.clone(), streaming });
         }
         let active = matches!(tenure.stage, Stage::Active { .. });
-        // Before activation every change would only put it off, unless nothing else helps.
+        // A change before activation only delays it, so make one only if nothing else helps.
         let since = self.observed.epoch_seen.map_or(self.now, |(_, at)| at);
         let early = self.now.since(since) < FIRST_SYNC_WAIT;
         if !active && (tenure.stage == Stage::Granted || early || able >= current.w as usize) {
@@ -81,7 +82,7 @@ impl Pass<'_> {
         }
         let mut target = self.target_sync(tenure, current, &wanted)?;
         if target.w == 0 && current.w > 0 && self.state.spec.synchronous != SynchronousMode::Async {
-            // Not down to nobody while anybody streams, however far behind.
+            // Never become asynchronous while any standby streams, however far behind.
             let all = view
                 .standbys
                 .iter()
@@ -97,13 +98,13 @@ impl Pass<'_> {
         if target.same_as(current) {
             return None;
         }
-        // A change cuts the standbys off for a moment: while enough of them confirm, newcomers wait
-        // until the clients of a new primary are back.
+        // A change briefly disconnects the standbys. While enough of them acknowledge, delay
+        // additions until the new primary's clients have reconnected.
         let only_adds = target.w == current.w && target.members.is_superset(&current.members);
         if active && only_adds && early && able >= current.w as usize {
             return None;
         }
-        // One change after the other, except where the one under way cannot be confirmed.
+        // One change at a time, unless the pending one cannot be confirmed.
         if self.state.syncs.len() > 1 && active && able >= current.w as usize {
             return None;
         }
@@ -115,9 +116,10 @@ impl Pass<'_> {
         })
     }
 
-    /// Whether standbys can be told to stream under other names. They and the primary change at the
-    /// same time: who streams, and whose agent does not answer, would go on under the old name and count
-    /// no more, and a primary that does not get the change done would wait for names that are gone.
+    /// Checks whether the standbys can switch to other replication names. They and the primary must
+    /// switch together: a streaming standby whose agent is unreachable would keep its old name and
+    /// stop counting, and a primary that fails to apply the change would wait for names that no
+    /// longer exist.
     fn may_rename(&self, tenure: &Tenure, target: &SyncConfig, view: &PrimaryView) -> bool {
         let streams = |m: &MemberName| view.standbys.get(m).is_some_and(|p| p.streaming);
         let confirmed =
@@ -128,19 +130,20 @@ impl Pass<'_> {
             && target.members.iter().all(|m| !streams(m) || self.fresh(m).is_some())
     }
 
-    /// An asynchronous configuration of now.
+    /// Returns a new asynchronous configuration.
     fn nobody(&self, epoch: Epoch) -> SyncConfig {
         let private = self.knows_private_names();
         SyncConfig { private, ..SyncConfig::asynchronous(epoch, self.state.next_sync) }
     }
 
-    /// Whether every node can stream, and be waited for, under private names.
+    /// Checks whether all nodes support private standby names.
     fn knows_private_names(&self) -> bool {
         self.observed.level >= Level::SECOND
     }
 
-    /// Whether commits of this primary may wait for the member. What is to be copied anew has to
-    /// leave first; before the primary is open nothing is given up, and all are needed.
+    /// Checks whether this primary's commits may wait for the member. A member must leave the
+    /// configuration before it is reinitialized. Until the primary is active, no data is discarded
+    /// and all members are needed.
     fn may_confirm(&self, primary: &MemberName, name: &MemberName) -> bool {
         let leaves =
             self.state.active_primary().is_some() && self.state.reinitialisation_of(name).is_some();
@@ -154,7 +157,7 @@ impl Pass<'_> {
         self.may_confirm(primary, name) && self.counts(name) && !self.is_impersonated(name)
     }
 
-    /// Whether its data is proven, by what it says now.
+    /// Checks whether the member's current report says that its data counts in quorums.
     pub(super) fn counts(&self, name: &MemberName) -> bool {
         self.fresh(name)
             .filter(|_| !self.is_outdated(name))
@@ -185,15 +188,15 @@ impl Pass<'_> {
         members.remove(&tenure.member);
         let floor = spec.write_quorum_min as usize;
         if members.is_empty() && floor == 0 {
-            // Nobody is there, and the operator has it that the primary goes on alone.
+            // No standby is available, and `write_quorum_min` lets the primary continue alone.
             return Some(self.nobody(tenure.epoch));
         }
         if members.len() < floor.max(1) {
             if current.w as usize >= floor {
-                // Not below what the operator wants: commits wait.
+                // Never go below `write_quorum_min`; commits wait instead.
                 return None;
             }
-            // The floor was raised: whoever may come back is waited for.
+            // The minimum was raised, so wait for every member that may return.
             members = self.state.members.keys().filter(|m| allowed(m)).cloned().collect();
             members.remove(&tenure.member);
             if members.len() < floor.max(1) {
@@ -203,7 +206,8 @@ impl Pass<'_> {
         Some(self.sync_of(tenure.epoch, members))
     }
 
-    /// The configuration of these members, by the cluster's mode and order.
+    /// Builds the configuration for these members from the cluster's synchronous mode and
+    /// priorities.
     fn sync_of(&self, epoch: Epoch, members: BTreeSet<MemberName>) -> SyncConfig {
         let spec = &self.state.spec;
         let w = spec.write_quorum.max(1).min(members.len() as u32);
@@ -211,18 +215,20 @@ impl Pass<'_> {
         if spec.synchronous == SynchronousMode::Priority {
             order = members.iter().cloned().collect();
             let priority = |m: &MemberName| self.state.members.get(m).map_or(0, |x| x.priority);
-            // Stable: the names keep their order where priorities are equal.
+            // The stable sort keeps name order among equal priorities.
             order.sort_by_key(|m| std::cmp::Reverse(priority(m)));
         }
         let private = self.knows_private_names();
         SyncConfig { epoch, seq: self.state.next_sync, w, members, order, private }
     }
 
-    /// The configuration that a new epoch begins with: those who are there to confirm it; where
-    /// they are too few, those who were there lately, as the old primary, that a switchover has just
-    /// stopped; where they are too few as well, everybody who may come back; where nobody is there and
-    /// the operator has it so, nobody. Who is gone for long and counts all the same would be missed by
-    /// the next takeover.
+    /// Chooses the initial synchronous configuration of a new epoch.
+    ///
+    /// It uses the sealed members. If they are too few, it uses the recently seen ones, such as the
+    /// old primary that a switchover just stopped. If those are also too few, it uses all members
+    /// that may return. If no other member is sealed and `write_quorum_min` is 0, it is
+    /// asynchronous. Long-unreachable members are avoided because the next failover would need them
+    /// for its read quorum.
     pub(super) fn first_sync(&self, primary: &MemberName, evidence: &[Sealed]) -> SyncConfig {
         let epoch = self.state.epoch.next();
         let others = |name: &&MemberName| *name != primary && self.may_confirm(primary, name);
@@ -242,8 +248,7 @@ impl Pass<'_> {
         self.sync_of(epoch, members)
     }
 
-    /// Whether this leader itself has not heard of the member for as long as a synchronous standby
-    /// may be gone.
+    /// Checks whether this leader has had no report from the member for `shrink_after_ms`.
     fn is_long_gone(&self, name: &MemberName) -> bool {
         let elected = self.ledger.elected();
         let last = self.observed.members.get(name).map_or(elected, |o| o.at.max(elected));

@@ -1,4 +1,4 @@
-//! Situations that a leader meets, and what it proposes in each.
+//! Tests of the planner's proposals for bootstrap, failover and synchronous standby changes.
 
 use quorate_types::{Epoch, WallMillis};
 
@@ -13,7 +13,7 @@ use crate::state::{CloseReason, SynchronousMode};
 
 const QUORUM: SynchronousMode = SynchronousMode::Quorum;
 
-/// A report of a member that has proved the end of `epoch`, run by its guard.
+/// Builds the report of a member whose guard has proved the end of `epoch`.
 pub fn ended(name: &str, epoch: u64, crashed: bool) -> Report {
     let mut report = report(name, Condition::Down);
     report.ended = Epoch(epoch);
@@ -30,7 +30,8 @@ pub fn grantee(change: Option<Change>) -> String {
     }
 }
 
-/// Active in epoch 2, everybody reports, and the primary renews.
+/// Builds a healthy cluster that is active in epoch 2: all members report and the primary renews
+/// its lease.
 pub fn settled(list: &str, w: u32) -> (Bench, Leader) {
     let bench = Bench::active(list, w);
     let mut leader = Leader::new();
@@ -48,7 +49,7 @@ pub fn all_well(bench: &Bench, leader: &mut Leader, list: &str) {
     }
 }
 
-/// Active, then crashed and proven, with nobody sealed yet.
+/// Builds a cluster whose primary has provably crashed, with no member sealed yet.
 fn crashed(list: &str, w: u32) -> (Bench, Leader) {
     let (mut bench, mut leader) = settled(list, w);
     let first = list.split_whitespace().next().unwrap();
@@ -184,7 +185,8 @@ fn timing() -> crate::lease::Timing {
 
 #[test]
 fn a_false_alarm_without_a_quorum_closes_nothing() {
-    // (who still answers, whether the epoch is closed), all under ANY w of the others.
+    // (members, W, standbys that still report, whether the epoch is closed), all with `ANY W` of
+    // the standbys.
     let table = [
         ("a b c", 1, "", false),
         ("a b c", 1, "b", false),
@@ -212,7 +214,7 @@ fn an_epoch_that_its_holder_gave_up_is_closed_without_a_quorum() {
     for (ended, closes) in [(1, false), (2, true)] {
         let (bench, mut leader) = settled("a b c", 1);
         leader.pass_ms(2_500);
-        // Its end is recorded, and not proven: the life of the guard is not known.
+        // The end of the epoch is recorded but not proven, because the guard is unknown.
         let mut report = standby("a", 1, 500);
         (report.condition, report.ended) = (Condition::Down, Epoch(ended));
         leader.hears("a", report).hears("b", standby("b", 2, 500));
@@ -334,7 +336,7 @@ fn a_failed_promotion_lowers_the_rank_until_the_failover_is_over() {
         leader.pass_ms(GAVE_UP_FOR.as_millis() as u64);
         hear(&mut leader);
         assert_eq!(grantee(leader.plan(&bench).proposal), "c", "{reason:?}");
-        // Where nobody else will do it is asked again at once.
+        // With no other candidate, it is retried immediately.
         leader.observed.gave_up.insert(m("b"), leader.now);
         leader.pass_ms(3_000);
         leader.hears("b", sealed_report(&holder("b", 4, 2, 500, 3)));
@@ -370,11 +372,11 @@ fn crashes_do_not_walk_through_the_cluster() {
     // The crashed member itself may return.
     leader.hears("a", sealed_report(&holder("a", next, next - 1, 900, next - 1)));
     assert_eq!(grantee(leader.plan(&bench).proposal), "a");
-    // It is gone: after the window others are asked again.
+    // If it stays down, other members become candidates after the crash window.
     leader.observed.members.remove(&m("a"));
     bench.wall = WallMillis(WALL.0 + 600_000);
     assert_eq!(grantee(leader.plan(&bench).proposal), "b");
-    // A crash that a wrong clock put into the future holds nobody back.
+    // A crash that a wrong clock dated in the future does not block the failover.
     bench.wall = WallMillis(WALL.0 - 1);
     assert_eq!(grantee(leader.plan(&bench).proposal), "b");
 }
@@ -399,7 +401,7 @@ fn synchronous_standbys_come_at_once_and_go_after_a_while() {
     let change = leader.plan(&bench).proposal.unwrap();
     assert!(matches!(change, Change::FinishSyncChange { .. }));
     bench.ok(change);
-    // The last one is never given up: commits wait.
+    // The last synchronous standby is never dropped; commits wait instead.
     leader.pass_ms(60_000);
     leader.renewed(2);
     leader.hears("a", primary("a", 2, "", Some(&bench.state().syncs)));
@@ -409,7 +411,7 @@ fn synchronous_standbys_come_at_once_and_go_after_a_while() {
     assert!(matches!(&alarm, Change::NoteHealth { alarms, .. } if alarms.len() == 1), "{alarm:?}");
     bench.ok(alarm);
     assert_eq!(leader.plan(&bench).proposal, None);
-    // A copy that is not proven does not count.
+    // A clone that has not caught up does not count.
     let mut copy = standby("c", 2, 500);
     if let Condition::Standby(view) = &mut copy.condition {
         view.counts = false;

@@ -1,4 +1,4 @@
-//! The state may not be the newest: what members know is asked first.
+//! Verifies a recovered, possibly stale, cluster state against the epochs that members know.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -12,8 +12,8 @@ use crate::rescue::Verify;
 use crate::state::{CloseReason, Phase, Tenure};
 
 impl Pass<'_> {
-    /// While the state is in doubt: asks members which epochs they know, and raises the epoch above
-    /// them. Nothing else is done meanwhile.
+    /// While the state is unverified, collects the epochs that members know and raises the epoch
+    /// above them. Nothing else is planned meanwhile.
     pub(super) fn doubt(&self, findings: &mut Vec<Finding>) -> ControlFlow<Option<Change>> {
         let Some(verify) = &self.state.verify else { return ControlFlow::Continue(()) };
         let known: BTreeMap<MemberName, Epoch> = self
@@ -28,7 +28,8 @@ impl Pass<'_> {
             return ControlFlow::Break(None);
         }
         if verify.raised && self.state.phase == Phase::Running {
-            // Sealing promises the next epoch. Whoever knows more has come back meanwhile.
+            // Sealing promises the next epoch, so a higher one comes from a member that has since
+            // returned.
             if highest <= self.state.epoch.next() {
                 return match self.lost_since(&known) {
                     Some(change) => {
@@ -38,7 +39,8 @@ impl Pass<'_> {
                     None => ControlFlow::Continue(()),
                 };
             }
-            // Nothing is raised over an open epoch, and its holder would lack that member for ever.
+            // The epoch cannot be raised while it is open, and its holder could never use that
+            // member. Close it first.
             if let Some(tenure) = self.state.open_tenure() {
                 findings.push(Finding::RaisingEpoch { known: highest });
                 return ControlFlow::Break(Some(Change::Close {
@@ -63,7 +65,7 @@ impl Pass<'_> {
                 accept_missing,
             }));
         }
-        // Members that this state does not know yet register meanwhile.
+        // Give members that this state does not know time to register.
         let settles = self.ledger.elected().plus(self.state.spec.timing.takeover_wait());
         let missing: Vec<MemberName> =
             self.state.to_be_heard().filter(|m| !known.contains_key(*m)).cloned().collect();
@@ -79,18 +81,18 @@ impl Pass<'_> {
         ControlFlow::Break(Some(Change::RaiseEpoch { expect_epoch, known, accept_missing }))
     }
 
-    /// Members that were heard when the epoch was raised, and are gone since: as long as one of the
-    /// holder and its peers is not stated to be lost, and none of them is sealed, nobody is granted
-    /// anything where peers may have kept the holder. The operator accepts it for them, too; the
-    /// epoch is raised once more by that.
+    /// Handles members that reported when the epoch was raised but have been lost since. If peers
+    /// may have extended the holder's lease, no epoch is granted while none of the holder and its
+    /// peers is sealed and any of them is not declared lost. The operator's acceptance of data loss
+    /// covers them too, and raises the epoch once more.
     fn lost_since(&self, known: &BTreeMap<MemberName, Epoch>) -> Option<Change> {
         let accept_missing = Some(self.accepts_missing()?);
         let verify = self.state.verify.as_ref()?;
-        // Of an epoch that was proven to have ended nobody has to bear witness.
+        // An epoch that is proven to have ended needs no witness.
         let ended = |t: &&Tenure| t.closed.is_some() && t.failsafe && !t.stopped;
         let tenure = self.state.tenure.as_ref().filter(ended)?;
         let mut waited_for = tenure.peers.iter().chain([&tenure.member]);
-        // Longer than a daemon takes to be started anew, or a moment's trouble of the network lasts.
+        // The timeout is longer than a daemon restart or a brief network outage.
         let silent = |m: &MemberName| {
             let heard = self.observed.members.get(m).map(|o| self.now.since(o.at));
             heard.is_none_or(|ago| ago >= self.state.spec.timing.takeover_wait() + LOSS_SETTLE)
@@ -107,7 +109,8 @@ impl Pass<'_> {
         })
     }
 
-    /// The operation by which the operator accepts what missing members may have.
+    /// Returns the ID of the operation in which the operator accepts losing what missing members
+    /// may have.
     fn accepts_missing(&self) -> Option<u64> {
         let op = self.state.operation.as_ref()?;
         (op.accepts_loss() && self.since_seen(op)? >= LOSS_SETTLE).then_some(op.id)
@@ -120,7 +123,7 @@ fn verifying(verify: &Verify, missing: Vec<MemberName>) -> Finding {
 }
 
 impl Report {
-    /// The highest epoch that the member has heard of in a way that it remembers.
+    /// Returns the highest epoch that the member durably knows.
     pub fn knows(&self) -> Epoch {
         use crate::observation::Condition;
         let seen = match &self.condition {

@@ -1,9 +1,9 @@
-//! Members whose agents know less than what is in use.
+//! Excludes members whose agents do not support the feature level in use.
 //!
-//! Such an agent misreads the agreed state: its standby streams under a name that nobody waits for,
-//! and its primary waits for names that nobody has. A controller of that kind refuses its store; a
-//! node without one has nothing to refuse. So its member counts for nothing until a newer version is
-//! installed there.
+//! Such an agent misreads the replicated state: its standby streams under a name that no primary
+//! waits for, and its primary waits for names that no standby uses. An outdated controller refuses
+//! to open its store, but a node without a store has no such check. Its member therefore counts in
+//! no quorum until it is upgraded.
 
 use quorate_types::MemberName;
 
@@ -13,12 +13,12 @@ use crate::observation::Observations;
 use crate::state::{CloseReason, Tenure};
 
 impl Pass<'_> {
-    /// Whether the member's agent knows less than what is in use.
+    /// Checks whether the member's agent is below the feature level in use.
     pub(super) fn is_outdated(&self, member: &MemberName) -> bool {
         is_outdated(self.observed, member)
     }
 
-    /// Every member that answers and counts for nothing by this.
+    /// Returns a finding for each reporting member that is outdated.
     pub(super) fn outdated(&self) -> impl Iterator<Item = Finding> {
         let outdated = self.state.members.keys().filter(|m| self.is_outdated(m));
         outdated.filter_map(|member| {
@@ -27,8 +27,8 @@ impl Pass<'_> {
         })
     }
 
-    /// The epoch of such a holder is closed where somebody else could take over: it may renew its
-    /// lease for ever, and no commit gets through.
+    /// Closes the epoch of an outdated holder if another member could be promoted. It could
+    /// otherwise renew its lease forever while no commit completes.
     pub(super) fn holder_outdated(&self, tenure: &Tenure) -> Option<Change> {
         let answers = self.fresh(&tenure.member).is_some();
         let ends = answers && self.is_outdated(&tenure.member) && self.likely_refusal().is_none();
@@ -37,7 +37,7 @@ impl Pass<'_> {
     }
 }
 
-/// Whether the member's agent said last that it knows less than what is in use.
+/// Checks whether the member's last report is below the feature level in use.
 pub(super) fn is_outdated(observed: &Observations, member: &MemberName) -> bool {
     observed.members.get(member).is_some_and(|o| o.report.about.level < observed.level)
 }

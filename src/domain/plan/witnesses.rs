@@ -1,4 +1,5 @@
-//! Members whose own report contradicts what else is known about them: see `flushed` and `impostor`.
+//! Finds members whose own report contradicts other evidence: reverted WAL, or another server using
+//! their name.
 
 use quorate_types::MemberName;
 
@@ -24,7 +25,7 @@ impl Pass<'_> {
                  stop that copy of it"
                     .to_owned()
             } else {
-                // Its agent explains it once it has noticed.
+                // The member's agent reports the problem itself once it has noticed.
                 let sealed = self.sealed(member).filter(|_| self.counts(member))?;
                 let mark = self.observed.flushed.missed_by(sealed)?;
                 format!(

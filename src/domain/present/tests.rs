@@ -1,4 +1,4 @@
-//! What is the case now: who is primary, who streams, and whether commits wait.
+//! Tests of the live status: primary, streaming standbys and blocked commits.
 
 use quorate_types::{Epoch, Lsn};
 
@@ -7,7 +7,7 @@ use crate::command::Change;
 use crate::fixture::{Bench, Leader, any, cluster, m, numbered, primary, report, standby};
 use crate::observation::Report;
 
-/// A cluster of three in epoch 2, a its primary, and a leader that was elected long ago.
+/// A three-member cluster in epoch 2 with primary `a`, and a leader that was elected long ago.
 struct Case {
     bench: Bench,
     leader: Leader,
@@ -27,14 +27,15 @@ impl Case {
         self.leader.pass_ms(ms);
     }
 
-    /// The primary has written up to `lsn`, and both standbys have confirmed it.
+    /// Reports that the primary has written up to `lsn` and both standbys have acknowledged it.
     fn all_report(&mut self, lsn: u64) {
         self.writes(lsn, lsn);
         self.leader.hears("b", standby("b", 2, lsn));
         self.leader.hears("c", standby("c", 2, lsn));
     }
 
-    /// The primary has written up to `lsn`, and sees both standbys confirm up to `confirmed`.
+    /// Reports that the primary has written up to `lsn` and both standbys have acknowledged up to
+    /// `confirmed`.
     fn writes(&mut self, lsn: u64, confirmed: u64) {
         let mut report: Report = primary("a", 2, "b c", Some(&[]));
         let Condition::Primary(view) = &mut report.condition else { panic!() };
@@ -89,7 +90,8 @@ fn a_primary_whose_postgresql_ended_is_none() {
 #[test]
 fn a_connection_that_confirms_nothing_does_not_stream() {
     let mut case = Case::well();
-    // The port is cut: PostgreSQL calls both connections streaming, and so do the standbys.
+    // The port is blocked, but the primary and the standbys still report both connections as
+    // streaming.
     for step in 1..=6 {
         case.pass(500);
         case.leader.renewed(2);
@@ -104,7 +106,7 @@ fn a_connection_that_confirms_nothing_does_not_stream() {
     assert!(waits("a", 0) && !waits("b", 0));
     assert!(!waits("a", 5_000), "who has more patience sees the same a moment later");
 
-    // Behind, and coming on: they stream.
+    // Standbys that lag but make progress count as streaming.
     for step in 1..=6 {
         case.pass(500);
         case.leader.renewed(2);
@@ -116,7 +118,7 @@ fn a_connection_that_confirms_nothing_does_not_stream() {
 #[test]
 fn a_confirmation_proves_more_than_an_older_word() {
     let mut case = Case::well();
-    // After a change of primary the standbys' last reports are of a moment ago.
+    // After a promotion, the standbys' last reports are slightly out of date.
     let mut before = standby("b", 2, 500);
     let Condition::Standby(view) = &mut before.condition else { panic!() };
     view.streaming = None;
@@ -167,7 +169,7 @@ fn commits_wait_for_what_the_primary_runs_with_and_not_for_what_is_agreed_on() {
         to: numbered(&case.bench, any(2, 1, "b")),
     };
     case.bench.ok(change);
-    // c alone is there: enough for ANY 1 (b, c), which is confirmed, and not for ANY 1 (b).
+    // Only c streams: enough for the confirmed `ANY 1 (b, c)`, but not for `ANY 1 (b)`.
     case.pass(1_500);
     case.leader.hears("a", primary("a", 2, "c", Some(&older)));
     case.leader.hears("c", standby("c", 2, 500));

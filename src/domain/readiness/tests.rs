@@ -1,4 +1,5 @@
-//! Readiness checks and their schedule, ranking, catch-up, and automatic restarts.
+//! Tests of readiness checks and their schedule, candidate ranking, catch-up, and automatic
+//! restarts.
 
 use std::collections::BTreeSet;
 
@@ -173,7 +174,7 @@ fn an_unready_standby_is_promoted_only_if_no_other_is_ready() {
     assert_eq!(grantee(leader.plan(&bench).proposal), "c");
     leader.hears("c", replaced(report("c")));
     assert_eq!(grantee(leader.plan(&bench).proposal), "b");
-    // Nobody would acknowledge the commits of b.
+    // No standby would acknowledge the commits of b.
     leader.hears("b", report("b"));
     leader.hears("c", failing(report("c"), &Check::Replication(m("b"))));
     assert_eq!(grantee(leader.plan(&bench).proposal), "c");

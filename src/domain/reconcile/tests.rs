@@ -1,5 +1,5 @@
-//! Every combination of what is asked, what runs, what lies in the data directory and what is
-//! known of it: nothing unsafe is done in any of them, and each that can end has a way out.
+//! Tests of reconciliation over all combinations of desired state, process state, data and data
+//! mark: no action is unsafe, and recoverable states make progress.
 
 use quorate_types::{Epoch, Lsn};
 
@@ -15,7 +15,7 @@ use crate::sync::SyncConfig;
 
 const NOW_MS: u64 = 10_000;
 
-/// The agreed lineage: epoch 1, then 4 from 100, then 5 from 200.
+/// The committed lineage: epoch 1, then 4 from LSN 100, then 5 from LSN 200.
 fn lineage() -> Lineage {
     Lineage::root(Epoch(1)).with(Epoch(4), Lsn(100)).with(Epoch(5), Lsn(200))
 }
@@ -29,7 +29,7 @@ fn duty(epoch: u64, active: bool) -> FollowDuty {
     FollowDuty { lineage: lineage(), active, others, ..follow_duty(epoch) }
 }
 
-/// The same behind a standby.
+/// Builds a follow duty for a cascading standby.
 fn cascaded(epoch: u64) -> FollowDuty {
     let upstream = Upstream { member: m("c"), address: "c.example:5432".to_owned() };
     FollowDuty { upstream: Some(upstream), counted: false, ..duty(epoch, true) }
@@ -88,7 +88,7 @@ fn act(desired: &Desired, local: &Local) -> Action {
     reconcile(&m("a"), desired, local, at_ms(NOW_MS))
 }
 
-/// A short name of an action, for tables.
+/// Returns the variant name of an action, for tables.
 fn short(action: &Action) -> String {
     let text = format!("{action:?}");
     let end = text.find(['(', ' ']).unwrap_or(text.len());
@@ -342,10 +342,11 @@ fn copied(source: u64) -> DataMark {
     DataMark::Copied { source: Epoch(source), until: None }
 }
 
-/// A copy that is not proven, once its data needs nothing more of its source, is judged by lineage.
+/// An unproven clone is checked by lineage once it is consistent without its source.
 #[test]
 fn a_consistent_copy_outlives_a_change_of_primary() {
-    // (process, source of the copy, under Sealed for 6, under Follow of 5, the same not consistent)
+    // (process, source epoch of the clone, action under Sealed for 6, action under Follow of 5,
+    // both actions if not consistent)
     let table = [
         (Process::Down, 4, "StartSealed", "StartSealed", ["Nothing", "Clone"]),
         (Process::Down, 5, "StartSealed", "StartFollowing", ["Nothing", "StartFollowing"]),
@@ -368,7 +369,7 @@ fn a_consistent_copy_outlives_a_change_of_primary() {
             assert_eq!(both(&one), otherwise, "{process:?} from {source}, not consistent");
             one.consistent = true;
             assert_eq!(both(&one), [when_sealed, when_following], "{process:?} from {source}");
-            // Sealed or not, nobody may make it a primary.
+            // Sealed or not, it must not become primary.
             let granted = act(&Desired::Primary(primary(5, Stage::Granted)), &one);
             assert!(!matches!(granted, Action::Accept { .. }), "{granted:?}");
         }
@@ -385,7 +386,7 @@ fn what_was_promoted_by_hand_is_rewound_and_never_started() {
     assert_eq!(short(&act(&early(false), &one)), "Nothing", "its primary can wait");
     assert_eq!(short(&act(&early(true), &one)), "Rewind", "its primary waits for it");
     assert_eq!(short(&act(&follow(5, true), &one)), "Rewind");
-    // Whatever it is seen to run as, and at whatever position.
+    // The process state and LSN make no difference.
     for process in [unconfirmed(5), at(5, 5, 100), at(5, 6, 900), following(4), following(5)] {
         one.process = process;
         assert_eq!(short(&act(&follow(5, true), &one)), "Rewind", "{:?}", one.process);
@@ -406,14 +407,14 @@ fn whom_a_cascaded_standby_streams_from() {
     };
     let behind =
         |epoch| Process::Following { epoch: Epoch(epoch), address: "c.example:5432".to_owned() };
-    // (process, mark, while the upstream serves it, while it cannot)
+    // (process, mark, action while the upstream serves it, action while it cannot)
     let table = [
         (behind(5), DataMark::Intact, "Nothing", "Follow b"),
         (following(5), DataMark::Intact, "Follow c", "Nothing"),
         (at(5, 4, 200), DataMark::Intact, "Follow c", "Follow b"),
         (at(5, 5, 900), copied(4), "Follow c", "Follow b"),
         (Process::Down, copied(5), "StartFollowing c", "StartFollowing b"),
-        // Whether it may follow at all is judged by the primary's lineage, and mended from it.
+        // The lineage check, rewind and clone all use the primary.
         (behind(4), DataMark::Intact, "Seal", "Seal"),
         (at(5, 4, 201), DataMark::Intact, "Rewind", "Rewind"),
         (behind(6), DataMark::Intact, "Nothing", "Nothing"),
@@ -427,8 +428,7 @@ fn whom_a_cascaded_standby_streams_from() {
             assert_eq!(streams(action), want, "{process:?} {mark:?}, lost: {upstream_lost}");
         }
     }
-    // What the primary lacks, the upstream may have: it is copied only where it streams from the
-    // server that lacks it.
+    // The upstream may have WAL that the primary lacks. Clone only if the current source lacks it.
     let mut one = local(following(5));
     one.source_lacks_wal = true;
     assert_eq!(streams(act(&Desired::Follow(cascaded(5)), &one)), "Follow c");
@@ -486,8 +486,8 @@ fn the_way_to_be_primary() {
     assert_eq!(act(&active, &one), expired);
 }
 
-/// The first attempt to open can take so long that a change of the synchronous standbys is agreed on
-/// meanwhile, and any step can fail: neither ever waits for the other.
+/// Opening for writes can take so long that a synchronous standby change is committed meanwhile,
+/// and any step can fail. Neither ever waits for the other.
 #[test]
 fn opening_and_a_change_of_the_standbys_never_wait_for_each_other() {
     let (first, second) = (config(1, "b c"), config(2, "b"));
@@ -509,19 +509,19 @@ fn opening_and_a_change_of_the_standbys_never_wait_for_each_other() {
     let opens = |sync: &SyncConfig| Action::OpenWrites { epoch: Epoch(5), sync: sync.clone() };
     let both = [&first, &second];
     let confirms = Action::ConfirmSync { syncs: vec![first.clone(), second.clone()] };
-    // It opens with what it runs with, whatever was agreed on since, and confirms that afterwards.
+    // It opens with the configuration that it runs with, and confirms a newer one afterwards.
     assert_eq!(act_with(&[&first], &[&first], false), opens(&first));
     assert_eq!(act_with(&both, &[&first], false), opens(&first));
     assert_eq!(act_with(&both, &[&first], true), confirms);
-    // What is confirmed after all, or was by a newer view than this, is what it opens with.
+    // It opens with a newer configuration once that is confirmed, even if its own state is stale.
     assert_eq!(act_with(&both, &both, false), opens(&second));
     assert_eq!(act_with(&[&first], &both, false), opens(&second));
-    // Where nothing is known to be confirmed any more, by a new agent or after a change by hand, the
-    // barrier comes first.
+    // If no confirmation is known, after an agent restart or a manual change, the barrier comes
+    // first.
     assert_eq!(act_with(&both, &[], false), confirms);
 }
 
-/// To get ready can take minutes, and a switchover can be due at the moment of the activation.
+/// Preparing a handover can take minutes, and a switchover can be due at the moment of activation.
 #[test]
 fn who_is_to_hand_over_opens_and_confirms_while_it_gets_ready() {
     let (first, second) = (config(1, "b c"), config(2, "b"));

@@ -1,4 +1,4 @@
-//! A recovered control plane whose state may not be the newest.
+//! Tests of a recovered control plane whose state may be stale.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +31,7 @@ fn recovery(lost: &[&str], proven: bool) -> Recovery {
     }
 }
 
-/// Active in epoch 2 of `ANY 1 (b c)`, then recovered.
+/// Builds a cluster that was active in epoch 2 with `ANY 1 (b c)` and was then recovered.
 fn recovered(lost: &[&str]) -> (Bench, Leader) {
     let mut bench = Bench::active("a b c", 1);
     recover(&mut bench.control, &recovery(lost, false));
@@ -93,7 +93,7 @@ fn an_epoch_is_raised_above_all_that_anybody_knows() {
     let raised = 8 + UNSEEN_EPOCHS;
     assert_eq!(bench.state().epoch, Epoch(raised), "7 may have been granted");
     assert!(bench.state().verify.as_ref().unwrap().raised);
-    // Sealing for the next epoch raises nothing again.
+    // Sealing for the next epoch does not raise it again.
     for name in ["a", "b", "c"] {
         leader.hears(
             name,
@@ -170,7 +170,7 @@ fn a_member_that_is_gone_is_the_operators_decision() {
     leader.pass_ms(QUIET_MS);
     leader.hears("a", knows("a", 2)).hears("c", knows("c", 2));
     bench.ok(leader.plan(&bench).proposal.unwrap());
-    // Whatever b alone was granted is not granted again.
+    // An epoch that only b was granted is not granted again.
     assert_eq!(bench.state().epoch, Epoch(3 + UNSEEN_EPOCHS));
     let next = bench.state().epoch.next().0;
     let both = |leader: &mut Leader| {
@@ -233,7 +233,7 @@ fn a_member_that_knows_more_ends_an_epoch_that_is_not_active_yet() {
     let rest = [sealed("b", next, 2, 400), sealed("c", next, 2, 400)];
     let all = [vec![holder("a", next, 2, 500, 2)], rest.to_vec()].concat();
     bench.ok(grant(&bench, "a", all, any(next, 1, "b c")));
-    // It joined after the state was made, and comes between the grant and the promotion.
+    // Member d joined after the state was saved, and appears between the grant and the promotion.
     let stranger = Change::RegisterMember {
         member: m("d"),
         node: quorate_types::NodeName::new("node-d").unwrap(),
@@ -259,7 +259,7 @@ fn a_member_that_knows_more_ends_an_epoch_that_is_not_active_yet() {
     assert!(bench.state().verify.is_some());
 }
 
-/// `a b c` are heard, and `d`, which joined later, has what was acknowledged.
+/// `a b c` report, while `d`, which joined later, has the acknowledged commits.
 #[test]
 fn a_member_that_the_state_never_heard_of_is_the_operators_decision() {
     let mut bench = Bench::active("a b c", 1);

@@ -19,7 +19,7 @@ fn start(bench: &Bench, member: &str) -> Change {
     Change::StartRestore { expect_epoch, member: m(member), by }
 }
 
-/// The operation that is under way.
+/// Returns the ID of the running operation.
 fn id(bench: &Bench) -> u64 {
     bench.state().operation.as_ref().unwrap().id
 }
@@ -29,7 +29,7 @@ fn says(mut report: Report, operation: u64, placed: bool, problem: &str) -> Repo
     report
 }
 
-/// A sealed member whose data counts in no quorum.
+/// Builds the report of a sealed member whose data counts in no quorum.
 fn uncounted(s: &Sealed) -> Report {
     let mut report = sealed_report(s);
     if let Condition::Standby(view) = &mut report.condition {
@@ -38,7 +38,8 @@ fn uncounted(s: &Sealed) -> Report {
     report
 }
 
-/// The restored data of `b` is there, and epoch 2 is closed for it.
+/// Builds a cluster in which `b` has reported its restored data and epoch 2 is closed for the
+/// restore.
 fn closed() -> (Bench, Leader) {
     let (mut bench, mut leader) = settled("a b c", 1);
     bench.ok(start(&bench, "b"));
@@ -55,7 +56,7 @@ fn closed() -> (Bench, Leader) {
     (bench, leader)
 }
 
-/// All others are sealed, with everything.
+/// Reports all other members as sealed with complete WAL.
 fn others_wait(leader: &mut Leader) {
     leader.hears("a", sealed_report(&holder("a", 3, 2, 500, 2)));
     leader.hears("c", sealed_report(&sealed("c", 3, 2, 500)));
@@ -71,12 +72,12 @@ fn the_next_epoch_is_granted_to_the_restored_data_alone() {
         leader.hears("b", waiting);
         assert_eq!(leader.plan(&bench).proposal, None, "its own data is no candidate either");
     }
-    // Whatever somebody else proposes.
+    // A grant to another member is rejected, regardless of the proposer.
     let all = vec![holder("a", 3, 2, 500, 2), sealed("c", 3, 2, 500)];
     let refused = bench.refused(grant(&bench, "a", all, any(3, 1, "b c")));
     assert_eq!(refused, Rejection::OperationUnderWay { id });
 
-    // It may even be of an epoch that was given up once.
+    // The restored data may even be from an abandoned epoch.
     let old = Sealed { lineage: Lineage::root(Epoch(1)), ..sealed("b", 3, 1, 150) };
     leader.hears("b", says(uncounted(&old), id, true, ""));
     let Some(Change::Grant(granted)) = leader.plan(&bench).proposal else {
@@ -91,7 +92,7 @@ fn the_next_epoch_is_granted_to_the_restored_data_alone() {
         desired(state, &m("b")),
         crate::desired::Desired::Primary(PrimaryDuty { waived: true, stage: Stage::Granted, .. })
     ));
-    // Too late to call it off: somebody may hold the epoch.
+    // Too late to cancel: the member may already hold the epoch.
     let cancel = Change::CancelOperation { operation: id, by: "test".to_owned() };
     assert_eq!(bench.refused(cancel), Rejection::Irrevocable { id });
     let lineage = Lineage::root(Epoch(1)).with(Epoch(3), Lsn(150));
@@ -192,7 +193,7 @@ fn a_member_does_one_thing_after_the_other() {
 
     let mut begun = MemberRecord { held: Epoch(2), ..record };
     begun.displace(operation);
-    // The daemon ended in the middle: it goes on, and remembers what was there.
+    // After a daemon crash in mid-swap, the swap resumes and the original state is still recorded.
     assert_eq!(own(&bench, &begun), Some(Task::Place { operation }));
     begun.displace(operation);
     assert!(!begun.restored().unwrap().placed);

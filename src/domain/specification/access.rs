@@ -1,13 +1,14 @@
-//! Lines of `pg_hba.conf` that the operator gives (PostgreSQL manual, section 21.1).
+//! Syntax checks for the operator's `pg_hba.conf` and `pg_ident.conf` lines (PostgreSQL manual,
+//! section 21.1).
 //!
-//! Owns the form of a rule, for the specification and for whoever writes the file. PostgreSQL judges
-//! the rest.
+//! Used to validate the spec and to write the files. Only the form of a rule is checked here;
+//! PostgreSQL checks the rest.
 
-// Of `core`: addresses, and no sockets.
+// From `core`, which has address types but no sockets.
 use core::net::IpAddr;
 
-/// What is wrong with `line`, and how to mend it; `None` where its form is right. PostgreSQL does not
-/// start with a file that has a wrong one, so what it refuses by form is refused here.
+/// Returns the problem and a hint if a `pg_hba.conf` line is malformed. PostgreSQL does not start
+/// with a malformed line, so its syntax errors are rejected here.
 pub fn problem(line: &str) -> Option<(&'static str, &'static str)> {
     if let Some(found) = not_one_line(line) {
         return Some(found);
@@ -17,7 +18,7 @@ pub fn problem(line: &str) -> Option<(&'static str, &'static str)> {
     };
     let field = |n: usize| fields.get(n).map(String::as_str);
     let Some(kind) = field(0) else { return Some(("is empty or a comment", "remove it")) };
-    // Before the method: type, databases, users, and what tells where from.
+    // The method follows the type, databases, users and address fields.
     let method_at = match kind {
         "local" => 3,
         "host" | "hostssl" | "hostnossl" | "hostgssenc" | "hostnogssenc" => {
@@ -61,8 +62,8 @@ pub fn problem(line: &str) -> Option<(&'static str, &'static str)> {
     }
 }
 
-/// What is wrong with a line of `pg_ident.conf`, and how to mend it (PostgreSQL manual, section
-/// 21.2).
+/// Returns the problem and a hint if a `pg_ident.conf` line is malformed (PostgreSQL manual,
+/// section 21.2).
 pub fn ident_problem(line: &str) -> Option<(&'static str, &'static str)> {
     if let Some(found) = not_one_line(line) {
         return Some(found);
@@ -79,7 +80,7 @@ pub fn ident_problem(line: &str) -> Option<(&'static str, &'static str)> {
     includes.then_some(INCLUDES)
 }
 
-/// Why an entry is not a line of its own, in either file.
+/// Returns the problem and a hint if an entry of either file is not exactly one line.
 fn not_one_line(line: &str) -> Option<(&'static str, &'static str)> {
     if line.contains(|c: char| c.is_control() && c != '\t') {
         return Some((
@@ -96,7 +97,8 @@ const INCLUDES: (&str, &str) = (
     "write the content of that file here",
 );
 
-/// Whether the address is followed by a mask in a field of its own; `None` where it is no address.
+/// Checks whether the address is followed by a separate mask field. Returns `None` for an invalid
+/// address.
 fn address_has_mask(address: &str, next: Option<&str>) -> Option<bool> {
     if let Some((ip, bits)) = address.split_once('/') {
         let most = if ip.parse::<IpAddr>().ok()?.is_ipv4() { 32 } else { 128 };
@@ -107,7 +109,7 @@ fn address_has_mask(address: &str, next: Option<&str>) -> Option<bool> {
         let mask = next?.parse::<IpAddr>().ok()?;
         return (ip.is_ipv4() == mask.is_ipv4()).then_some(true);
     }
-    // A name, or one of the words for every address. What ends in a number is a mistyped address
+    // A host name or a keyword such as `all`. A name that ends in a number is a mistyped address
     // (inet_aton(3)).
     let name = address.bytes().all(|b| b.is_ascii_alphanumeric() || b".-_".contains(&b));
     let last = address.trim_end_matches('.').rsplit('.').next()?;
@@ -136,8 +138,8 @@ const METHODS: &[&str] = &[
     "oauth",
 ];
 
-/// Splits a line at white space; text in double quotes stays together, `#` begins a comment, and
-/// a comma with what follows is one field, as PostgreSQL reads it. `None` for an open quote.
+/// Splits a line at white space as PostgreSQL does: double-quoted text stays together, `#` starts a
+/// comment, and a comma continues the field. Returns `None` for an unclosed quote.
 pub fn fields(line: &str) -> Option<Vec<String>> {
     let mut out: Vec<String> = Vec::new();
     let mut quoted = false;

@@ -1,58 +1,49 @@
-//! The keys of a specification, each once: files are read and written by this list, values are
-//! judged by it, and revisions are compared by it.
+//! The table of cluster options. It drives reading and writing of configuration files, value
+//! validation, and revision diffs.
 
 use std::ops::RangeInclusive;
 
 use super::ClusterSpec;
 use super::access;
 
-/// A key, as it stands in a section `[[cluster]]`.
+/// An option of a `[[cluster]]` section.
 pub struct Key {
-    /// Its name.
     pub name: &'static str,
-    /// What it holds.
     pub form: Form,
 }
 
-/// What is wrong with a line, and how to mend it.
+/// Line validator that returns a problem and a hint.
 type CheckLine = fn(&str) -> Option<(&'static str, &'static str)>;
 
-/// What a key holds, and where in a specification that is.
+/// Value type of an option, with its accessors in the spec.
 pub enum Form {
-    /// How commits wait for standbys.
+    /// The synchronous replication mode.
     Mode,
-    /// A whole number.
+    /// An integer.
     Number {
-        /// What is allowed.
+        /// Allowed values.
         range: RangeInclusive<u64>,
-        /// The number; `None` where there is none.
+        /// Returns the value; `None` if unset.
         get: fn(&ClusterSpec) -> Option<u64>,
-        /// Sets it to a number of the range.
+        /// Sets the value, which must be in the range.
         set: fn(&mut ClusterSpec, u64),
     },
-    /// Yes or no.
-    Flag {
-        /// Which.
-        get: fn(&ClusterSpec) -> bool,
-        /// Sets it.
-        set: fn(&mut ClusterSpec, bool),
-    },
-    /// Lines of a file of PostgreSQL.
+    /// A boolean.
+    Flag { get: fn(&ClusterSpec) -> bool, set: fn(&mut ClusterSpec, bool) },
+    /// Lines of a PostgreSQL configuration file.
     Lines {
-        /// The lines.
         get: fn(&ClusterSpec) -> &Vec<String>,
-        /// Sets them.
         set: fn(&mut ClusterSpec, Vec<String>),
-        /// Judges one.
+        /// Validates one line.
         check: CheckLine,
-        /// A good one.
+        /// Example of a valid value.
         example: &'static str,
     },
-    /// Settings of PostgreSQL.
+    /// PostgreSQL parameters.
     Parameters,
-    /// Roles that have to exist.
+    /// Roles that must exist.
     Roles,
-    /// Databases that have to exist.
+    /// Databases that must exist.
     Databases,
 }
 
@@ -63,7 +54,7 @@ macro_rules! number {
             form: Form::Number {
                 range: $range,
                 get: |spec| Some(u64::from(spec.$key)),
-                // What is in the range fits.
+                // Values in the range always fit.
                 set: |spec, n| spec.$key = n.try_into().unwrap_or_default(),
             },
         }
@@ -85,10 +76,11 @@ macro_rules! lines {
 }
 
 const DAY_MS: u64 = 86_400_000;
-/// The greatest number that a file can hold.
+/// Largest integer that a TOML file can hold.
 pub(super) const NUMBER_MAX: u64 = i64::MAX as u64;
 
-/// Every key that an operator can change. The mode comes first: defaults of others follow from it.
+/// All options that an operator can change. The mode comes first because other defaults depend on
+/// it.
 pub const KEYS: &[Key] = &[
     Key { name: "synchronous", form: Form::Mode },
     number!(write_quorum, 0..=100),

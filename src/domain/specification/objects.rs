@@ -1,11 +1,11 @@
-//! Names of the roles and databases that have to exist.
+//! Validates the roles and databases that a spec declares.
 
 use std::collections::BTreeSet;
 
 use super::ClusterSpec;
 use super::problems::Problem;
 
-/// Longest name of an object of PostgreSQL, in bytes (manual, section 4.1.1).
+/// Maximum length of a PostgreSQL identifier, in bytes (manual, section 4.1.1).
 const NAME_BYTES_MAX: usize = 63;
 
 fn name_problem(name: &str) -> Option<&'static str> {
@@ -20,7 +20,7 @@ fn name_problem(name: &str) -> Option<&'static str> {
     }
 }
 
-/// What is wrong with the name of a new object; `seen` are those before it.
+/// Validates the name of a new object. `seen` holds the preceding names, to detect duplicates.
 fn new_name_problem<'a>(name: &'a str, seen: &mut BTreeSet<&'a str>) -> Option<&'static str> {
     let kept = name.starts_with("pg_");
     let first = seen.insert(name);
@@ -29,7 +29,7 @@ fn new_name_problem<'a>(name: &'a str, seen: &mut BTreeSet<&'a str>) -> Option<&
         .or((!first).then_some("is given twice"))
 }
 
-/// What is wrong with roles and databases.
+/// Appends the problems of the spec's roles and databases.
 pub(super) fn problems(spec: &ClusterSpec, problems: &mut Vec<Problem>) {
     let mut refuse = |key: String, value: &str, problem: &str, mend: &str| {
         let value = if value.is_empty() { String::new() } else { format!("{value:?}") };

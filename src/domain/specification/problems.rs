@@ -1,30 +1,31 @@
-//! What is wrong with a specification: one list of rules, whoever asks.
+//! Spec validation: one set of rules for all callers.
 //!
-//! Files, `hactl` and the API ask for [`problems`]. `apply` asks for those that it holds as well:
-//! these never become more without a level, since nodes of two versions have to decide alike.
+//! Configuration files, `hactl` and the API check all of them through [`problems`]. `apply`
+//! enforces a subset, which may grow only with a new feature level, because nodes of different
+//! versions must decide alike.
 
 use std::fmt;
 
 use super::keys::{Form, KEYS, NUMBER_MAX};
 use super::{ClusterSpec, OBJECTS_MAX, SPEC_BYTES_MAX, SynchronousMode, objects, settings};
 
-/// One thing that is wrong (or doubtful), with the way to mend it.
+/// A configuration error or warning, with a hint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     /// Dotted path of the key, such as `timing.ttl_ms` or `member[main/a].address`.
     pub key: String,
-    /// The value as it was given. Empty where there is none, and where the value could be a secret:
-    /// an unknown key, a connection string, the options of an hba line.
+    /// The value as given. Empty if there is none, or if it could be a secret: an unknown key, a
+    /// connection string, or the options of an hba line.
     pub value: String,
-    /// What is wrong with it, as a clause without a full stop.
+    /// Description of the problem, as a clause without a period.
     pub problem: String,
-    /// What to do about it, as a clause without a full stop.
+    /// How to fix it, as a clause without a period.
     pub mend: String,
 }
 
 impl Problem {
-    /// A problem of `key`, which has `value`. Keys can hold anything: what would move the cursor of
-    /// a terminal is written as an escape.
+    /// Creates a problem for `key` with `value`. Control characters in the key are escaped, because
+    /// keys are arbitrary text that is printed to terminals.
     pub fn new(
         key: impl Into<String>,
         value: impl fmt::Display,
@@ -39,7 +40,7 @@ impl Problem {
         }
     }
 
-    /// Without the way to mend it.
+    /// Formats the problem without the hint.
     pub fn what(&self) -> String {
         let value = if self.value.is_empty() { "" } else { " = " };
         format!("{}{value}{}: {}", self.key, self.value, self.problem)
@@ -63,38 +64,38 @@ fn visible(text: String) -> String {
     text.chars().map(escaped).collect()
 }
 
-/// Who holds a rule.
+/// Where a validation rule is enforced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Held {
-    /// `apply`, for every specification.
+    /// By `apply`, for every spec.
     Always,
-    /// `apply`, where an operator changes one.
+    /// By `apply`, when an operator changes the spec.
     Changed,
-    /// Whoever takes one from an operator.
+    /// Only where operator input is accepted.
     Asked,
 }
 
-/// Everything that is wrong with it in a cluster of so many members.
+/// Returns all problems of the spec for a cluster with this many members.
 pub fn problems(spec: &ClusterSpec, members: usize) -> Vec<Problem> {
     let mut all: Vec<_> = values(spec, members).into_iter().map(|(_, found)| found).collect();
     all.extend(entries(spec, members));
     all
 }
 
-/// Why no cluster may have it, if so. The leases rest on it, so `apply` asks again, whatever was
-/// checked before.
+/// Returns a problem that makes the spec invalid for any cluster. Lease safety depends on these
+/// rules, so `apply` always checks them again.
 pub fn unsound(spec: &ClusterSpec) -> Option<Problem> {
     let found = values(spec, spec.bootstrap_members.len());
     found.into_iter().find(|(held, _)| *held == Held::Always).map(|(_, found)| found)
 }
 
-/// Why a cluster of so many members may not get it by a change, if so.
+/// Returns a problem that forbids changing a cluster with this many members to this spec.
 pub fn refused_change(spec: &ClusterSpec, members: usize) -> Option<Problem> {
     let found = values(spec, members).into_iter().filter(|(held, _)| *held <= Held::Changed);
     found.min_by_key(|(held, _)| *held).map(|(_, found)| found).or_else(|| unkept(spec))
 }
 
-/// What is wrong with settings, lines, roles and databases.
+/// Returns the problems of parameters, `hba` and `ident` lines, roles and databases.
 pub fn entries(spec: &ClusterSpec, members: usize) -> Vec<Problem> {
     let mut all = Vec::new();
     for key in KEYS {
@@ -118,11 +119,11 @@ pub fn entries(spec: &ClusterSpec, members: usize) -> Vec<Problem> {
     all
 }
 
-/// Smallest `kill_margin_ms`. From the timer's signal until the last of 201 processes was gone, 14 to
-/// 22 ms were measured.
+/// Minimum `kill_margin_ms`. Measured: 14 to 22 ms from the timer's signal until the last of 201
+/// processes had exited.
 pub const KILL_MARGIN_MS_MIN: u64 = 50;
 
-/// How the times of leases, the numbers and the mode go together.
+/// Checks the lease timing, numeric options and synchronous mode, separately and in combination.
 fn values(spec: &ClusterSpec, members: usize) -> Vec<(Held, Problem)> {
     let mut all = Vec::new();
     let mut refuse =
@@ -201,7 +202,7 @@ fn values(spec: &ClusterSpec, members: usize) -> Vec<(Held, Problem)> {
         refuse(Held::Changed, "write_quorum", &quorum, problem, mend);
     }
     if waits && quorum as usize > standbys {
-        // Alone, a member takes no writes then; `apply` let that through from the beginning.
+        // A single member then accepts no writes, but `apply` has always allowed that.
         let held = if members > 1 { Held::Changed } else { Held::Asked };
         let problem = format!(
             "is above the number of standbys, {members} members - 1 primary = {standbys}: no \
@@ -221,8 +222,8 @@ fn values(spec: &ClusterSpec, members: usize) -> Vec<(Held, Problem)> {
     all
 }
 
-/// What a log that keeps ten revisions cannot hold. A file may say more: it can have founded a
-/// cluster before there was a bound.
+/// Checks the limits for storing ten revisions in the Raft log. A file may exceed them, because it
+/// may have created its cluster before the limits existed.
 fn unkept(spec: &ClusterSpec) -> Option<Problem> {
     let bytes = spec.bytes();
     if bytes > SPEC_BYTES_MAX {

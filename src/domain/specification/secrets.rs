@@ -1,4 +1,5 @@
-//! The names of settings that hold secrets, for everything that shows settings: history, status, HTTP and reports.
+//! Recognizes settings that hold secrets, so that the history, status, HTTP and reports can redact
+//! them.
 
 /// Replaces a value that may be a secret.
 pub const NOT_SHOWN: &str = "(not shown)";
@@ -28,13 +29,13 @@ pub fn may_be_secret(name: &str) -> bool {
     is_secret_name(name) || (contains(name, &CONTAINER_PARTS) && !name.ends_with("_file"))
 }
 
-/// The value of a setting as everybody may see it.
+/// Returns the value of a setting, or a placeholder if it may be a secret.
 pub fn shown_value<'a>(name: &str, value: &'a str) -> &'a str {
     if may_be_secret(name) { NOT_SHOWN } else { value }
 }
 
-/// A line of `pg_hba.conf` without the options of its method, such as `ldapbindpasswd`. They come last and have the
-/// form `name=value`.
+/// Returns a `pg_hba.conf` line without its authentication options, such as `ldapbindpasswd`. They
+/// come last and have the form `name=value`.
 pub fn without_options(line: &str) -> String {
     let kept: Vec<&str> = line.split_whitespace().take_while(|f| !f.contains('=')).collect();
     kept.join(" ")

@@ -1,18 +1,18 @@
-//! Settings of PostgreSQL: which are not the operator's, and which values are unsafe.
+//! PostgreSQL settings that Quorate manages itself, and unsafe values of the others.
 
 use std::collections::BTreeSet;
 
 use super::problems::Problem;
 use super::{ClusterSpec, SynchronousMode};
 
-/// A setting that `hanode` writes itself.
+/// A setting that `hanode` manages itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OwnedSetting {
-    /// Its name, in lower case.
+    /// Lowercase name.
     pub name: &'static str,
-    /// Why it is not the operator's, as a clause.
+    /// Why the operator cannot set it, as a clause.
     pub reason: &'static str,
-    /// Where the operator has a say instead; empty where nowhere.
+    /// The option or command to use instead; empty if there is none.
     pub instead: &'static str,
 }
 
@@ -28,11 +28,12 @@ const DAMAGE: &str = "PostgreSQL must not go on with data that it knows to be da
 const PEERS: &str = "members must find each other gone within a lease";
 const LOGICAL: &str = "logical slots are kept across failovers with it, from PostgreSQL 17 on";
 
-/// What sessions of PostgreSQL are shown by it. These are ours altogether.
+/// Entry for the `quorate.*` settings, which show a member's role to PostgreSQL sessions. The whole
+/// prefix is reserved.
 const OWN_NAMES: OwnedSetting = owned("quorate", "it shows what the member is", "");
 
-/// Every setting that the operator may not give, in the order of their names. Those of our own
-/// name come on top.
+/// All settings that the operator may not set, sorted by name. The `quorate.*` prefix is reserved
+/// in addition.
 pub const OWNED: &[OwnedSetting] = &[
     owned("cluster_name", "it names the member", ""),
     owned("config_file", FILES, ""),
@@ -91,8 +92,9 @@ pub const OWNED: &[OwnedSetting] = &[
     owned("zero_damaged_pages", DAMAGE, ""),
 ];
 
-/// Settings that were the operator's in earlier versions: where a file or a specification has them
-/// that stays valid, they are not used, and they cannot be given anew. With what is written now.
+/// Settings that operators could set in earlier versions, each with the value that is written now.
+/// An existing file or spec that has them stays valid, but they are ignored and cannot be set
+/// again.
 pub const FORMER: &[(OwnedSetting, &str)] = &[
     (
         owned(
@@ -118,18 +120,19 @@ fn former(name: &str) -> Option<&'static (OwnedSetting, &'static str)> {
     FORMER.iter().find(|(setting, _)| setting.name.eq_ignore_ascii_case(name))
 }
 
-/// Why the operator has no say in the setting `name` any more; `None` for every other.
+/// Returns why the formerly configurable setting `name` is now managed; `None` for any other
+/// setting.
 pub fn former_reason(name: &str) -> Option<&'static OwnedSetting> {
     former(name).map(|(setting, _)| setting)
 }
 
-/// What is written for a setting that was the operator's; `None` for every other.
+/// Returns the value written for a formerly configurable setting; `None` for any other setting.
 pub fn former_value(name: &str) -> Option<&'static str> {
     former(name).map(|(_, value)| *value)
 }
 
-/// Why the operator may not give the setting `name`; `None` where it is theirs. Case does not
-/// count, as in PostgreSQL.
+/// Returns why the operator may not set `name`, or `None` if it is allowed. Names are
+/// case-insensitive, as in PostgreSQL.
 pub fn owned_reason(name: &str) -> Option<&'static OwnedSetting> {
     let name = name.to_ascii_lowercase();
     if name.starts_with("quorate.") {
@@ -138,8 +141,8 @@ pub fn owned_reason(name: &str) -> Option<&'static OwnedSetting> {
     OWNED.iter().find(|o| o.name == name)
 }
 
-/// Spellings of "off" in `postgresql.conf`: PostgreSQL takes any unambiguous prefix (PostgreSQL
-/// manual, section 20.1.1).
+/// Checks whether `value` means "off" in `postgresql.conf`, which accepts any unambiguous prefix
+/// (PostgreSQL manual, section 20.1.1).
 fn is_off(value: &str) -> bool {
     let value = value.to_ascii_lowercase();
     value == "0"
@@ -147,7 +150,7 @@ fn is_off(value: &str) -> bool {
         || (!value.is_empty() && ("false".starts_with(&value) || "no".starts_with(&value)))
 }
 
-/// Whether PostgreSQL could have a setting of that name: one word, or two with a dot between.
+/// Checks whether `name` is a valid setting name: one identifier, or two joined by a dot.
 pub fn is_setting_name(name: &str) -> bool {
     let part = |p: &str| {
         p.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_' || b == b'$')
@@ -156,7 +159,7 @@ pub fn is_setting_name(name: &str) -> bool {
     name.len() <= 126 && name.split('.').count() <= 2 && name.split('.').all(part)
 }
 
-/// Why `value` of the setting `name` (lower case) is unsafe here, and what to write.
+/// Returns the problem and a hint if `value` is unsafe for the setting `name` (lowercase).
 fn unsafe_value(
     name: &str,
     value: &str,
@@ -164,9 +167,9 @@ fn unsafe_value(
     members: usize,
 ) -> Option<(String, String)> {
     let refuse = |problem: &str, mend: &str| Some((problem.to_owned(), mend.to_owned()));
-    // Of these the product writes a value of its own that heeds the operator's, so it has to
-    // understand that. Any other text that is no value is PostgreSQL's to refuse: `postgres -C` is
-    // asked before use.
+    // Quorate derives its own value for these from the operator's, so it must be able to parse
+    // that. Other invalid values are left for PostgreSQL to reject: `postgres -C` runs before they
+    // are used.
     let least = |least: usize, what: &str| match value.parse::<u32>() {
         Ok(n) if (n as usize) < least => Some((
             format!("is below {least}: {what}"),
@@ -215,12 +218,12 @@ fn unsafe_value(
     }
 }
 
-/// What is wrong with the operator's settings, in a cluster of so many members.
+/// Appends the problems of the operator's parameters, for a cluster with this many members.
 pub(super) fn problems(spec: &ClusterSpec, members: usize, problems: &mut Vec<Problem>) {
     let mut seen = BTreeSet::new();
     for (key, value) in &spec.parameters {
         let name = key.to_ascii_lowercase();
-        // Most values are not shown: a connection string holds a password.
+        // Omit most values from messages, because a connection string can hold a password.
         let mut refuse = |value: &str, problem: &str, mend: &str| {
             problems.push(Problem::new(format!("parameters.{key}"), value, problem, mend));
         };

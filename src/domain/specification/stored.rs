@@ -17,13 +17,11 @@ pub const STORED_FILE: &str = "quorate.cluster.json";
 /// One version of a cluster's configuration.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct StoredSpec {
-    /// When it was stored.
     pub saved_at: WallMillis,
     /// The control plane that ran the cluster.
     pub control_plane: String,
-    /// Its revision in that control plane.
+    /// Spec revision in that control plane.
     pub revision: u64,
-    /// The configuration.
     pub spec: ClusterSpec,
     /// The `[[cluster]]` section of the node that stored it, if it had one.
     #[serde(default)]
@@ -33,13 +31,14 @@ pub struct StoredSpec {
 /// The control plane that takes the data over.
 #[derive(Debug, Clone, Copy)]
 pub struct Destination<'a> {
-    /// Its configuration of the cluster.
+    /// The destination's own configuration of the cluster.
     pub spec: &'a ClusterSpec,
-    /// Whether it has run the cluster before. Its configuration is then no default, and all of it stays.
+    /// Whether it has run the cluster before. Its configuration is then not a default, and is kept
+    /// entirely.
     pub ran_before: bool,
     /// Number of members.
     pub members: usize,
-    /// The features that all its nodes know.
+    /// Feature level that all its nodes support.
     pub level: Level,
 }
 
@@ -53,7 +52,7 @@ pub struct Merged {
 }
 
 impl StoredSpec {
-    /// Which version it is, for a person.
+    /// Describes the revision and its origin for display.
     pub fn describe(&self) -> String {
         let (plane, at) = (
             crate::alarm::bounded(&self.control_plane),
@@ -151,8 +150,9 @@ impl Merged {
     }
 }
 
-/// The stored lines in their order, since the first match decides. A line that only the destination has goes after the
-/// line that it follows there, unless it is an initial line: that one was removed.
+/// Merges lines, keeping the stored order because the first match decides. A line that only the
+/// destination has goes after the line that it follows there, unless it is an initial line, which
+/// was since removed.
 fn merge_lines(own: &[String], stored: &[String], initial: Option<&Vec<String>>) -> Vec<String> {
     let (mut lines, mut next) = (stored.to_vec(), 0);
     for line in own {
@@ -166,7 +166,8 @@ fn merge_lines(own: &[String], stored: &[String], initial: Option<&Vec<String>>)
     lines
 }
 
-/// The destination's entries without the initial ones that were removed, then the stored ones that it lacks.
+/// Returns the destination's entries without the initial ones that were removed, followed by the
+/// stored ones that it lacks.
 fn merge_named<T: Clone + PartialEq>(
     own: &[T],
     stored: impl Iterator<Item = T>,

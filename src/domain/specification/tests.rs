@@ -1,4 +1,4 @@
-//! Differences between specifications, and what histories tell of them.
+//! Tests of spec diffs, their redaction in histories, and validation of changes.
 
 use quorate_types::MemberName;
 
@@ -31,7 +31,7 @@ fn every_key_is_compared() {
         ("hba", None, Some("host all all ::/0 md5")),
     ];
     assert_eq!(shown(&changes), want);
-    // No field of the specification is forgotten by the comparison.
+    // Fails when a field is added to the spec, so that the diff does not miss it.
     let as_json = serde_json::to_value(&old).unwrap();
     let fields: Vec<&String> = as_json.as_object().unwrap().keys().collect();
     assert_eq!(fields.len(), 17, "compare the new field too: {fields:?}");

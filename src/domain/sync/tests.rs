@@ -1,4 +1,5 @@
-//! Read quorums: tables for the usual sizes, and the property that everything rests on.
+//! Tests of read quorums: tables for common cluster sizes, and the property that read and write
+//! quorums intersect.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +14,7 @@ fn covered(in_force: &[SyncConfig], who: &[Sealed]) -> bool {
     uncovered(in_force, &who.iter().collect::<Vec<_>>()).is_empty()
 }
 
-/// Sealed members with old WAL only: they count by their number alone.
+/// Builds sealed members with only old WAL, so that only their number counts toward a quorum.
 fn plain(list: &str) -> Vec<Sealed> {
     list.split_whitespace().map(|n| sealed(n, 9, 1, 100)).collect()
 }
@@ -69,7 +70,8 @@ fn a_change_under_way_needs_the_loosest_mixture_too() {
     assert_eq!(to_cover(&change)[2], any(5, 1, "b c"), "the number does not matter");
     assert!(!covered(&change, &plain("c")), "c alone covers both, and not their mixture");
     assert!(covered(&change, &plain("b c")));
-    // From asynchronous only the holder will do, even for the mixture.
+    // When the old configuration is asynchronous, only the former primary gives coverage, also of
+    // the mixture.
     assert!(!covered(&[any(5, 0, ""), any(5, 1, "b")], &plain("b")));
 }
 
@@ -104,7 +106,7 @@ fn config(epoch: u64) -> impl Strategy<Value = SyncConfig> {
     })
 }
 
-/// Every set of members, as a bit mask over five names.
+/// Returns the members selected by a bit mask over five names.
 fn subset(bits: u32) -> BTreeSet<MemberName> {
     let list = ["a", "b", "c", "d", "e"];
     let chosen = (0..5).filter(|i| bits & (1 << i) != 0).map(|i| list[i]);
@@ -112,8 +114,8 @@ fn subset(bits: u32) -> BTreeSet<MemberName> {
 }
 
 proptest! {
-    /// Whoever could have acknowledged a commit under any configuration to cover, or under any
-    /// mixture of those of one epoch, is met by every read quorum that is accepted.
+    /// Every accepted read quorum intersects every set of members that could have acknowledged a
+    /// commit, under any configuration in force or any mixture of the configurations of one epoch.
     #[test]
     fn read_quorums_meet_write_quorums(
         first in config(5), second in config(5), third in config(6), n in 1usize..4, bits in 0u32..32,
@@ -139,7 +141,7 @@ proptest! {
         }
     }
 
-    /// What is left out of the list because of a newer one is covered with it.
+    /// A configuration that is implied by a newer one is covered whenever the newer one is.
     #[test]
     fn what_is_implied_is_covered(
         older in config(5), newer in config(6), bits in 0u32..32,

@@ -1,10 +1,10 @@
-//! Properties of the choice of a primary: the order of candidates, every refusal, and a small
-//! abstract cluster in which whoever is chosen must hold every acknowledged commit.
+//! Property tests of candidate selection: the ranking, every refusal, and a small cluster model in
+//! which the chosen member must hold every acknowledged commit.
 //!
-//! The cluster has members with logs, a primary whose walsenders may have any configuration since
-//! the last barrier, and an adversary who decides what is flushed where, what crashes when, which
-//! message comes late or again, and who is asked for evidence. Leases are assumed to fail: an old
-//! primary runs on until it is crashed, so nothing here rests on a clock.
+//! The model has members with WAL, a primary whose walsenders may use any configuration since the
+//! last barrier, and an adversary. The adversary decides what is flushed where, what crashes when,
+//! which message is delayed or duplicated, and which members give evidence. Leases are assumed to
+//! fail: an old primary keeps running until it is crashed, so nothing here depends on a clock.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,9 +23,9 @@ use crate::observation::Sealed;
 use crate::state::{CloseReason, SynchronousMode};
 use crate::sync::SyncConfig;
 
-// ---- the order ----
+// ---- ranking ----
 
-/// A registration with another priority and tags: 0 is never primary, 1 confirms nothing.
+/// Builds a registration with a priority and a tag: 0 is `nofailover`, 1 is `nosync`.
 fn registered(name: &str, with_priority: i32, tag: u8) -> Change {
     let mut change = register(name, &format!("node-{name}"), None);
     if let Change::RegisterMember { priority, tags, .. } = &mut change {
@@ -34,8 +34,8 @@ fn registered(name: &str, with_priority: i32, tag: u8) -> Change {
     change
 }
 
-/// Epoch 2 of `a` is closed. `a` is its holder, with less WAL than anybody, so evidence with `a`
-/// is always enough, and `a` is never better.
+/// Builds a cluster whose epoch 2, held by `a`, is closed. Evidence that includes `a` is always a
+/// quorum. The tests give `a` the least WAL, so it never outranks another member.
 fn closed(priorities: &[i32]) -> Bench {
     let mut bench = Bench::active(&NAMES.join(" "), 1);
     for (name, priority) in NAMES.iter().zip(priorities) {
@@ -67,8 +67,8 @@ fn winner(bench: &Bench, evidence: &[Sealed], wish: Option<&MemberName>) -> Memb
 proptest! {
     #![proptest_config(cases(128))]
 
-    /// The order is what the design says, told anew; total; and nothing but the evidence and the
-    /// state decides, not the order in which evidence came.
+    /// The ranking matches an independent statement of the design, is total, and depends only on
+    /// the evidence and the state, not on the order of the evidence.
     #[test]
     fn candidates_are_in_one_order(
         list in others(), key in any::<u64>(), priorities in vec(0i32..3, NAMES.len()),
@@ -114,8 +114,8 @@ proptest! {
             || best.as_str() == "a"));
     }
 
-    /// Of evidence that does not count nothing counts, wherever it stands and whatever the
-    /// operator accepts; else the read quorum decides, as brute force tells it.
+    /// One invalid entry invalidates all the evidence, at any index and even if data loss is
+    /// accepted. Otherwise the read quorum decides, in agreement with a brute-force check.
     #[test]
     fn a_choice_is_refused_for_a_reason(
         list in others(), syncs in vec((1u64..3, 0u32..=4, 0u8..128), 1..4),
@@ -156,13 +156,13 @@ proptest! {
     }
 }
 
-// ---- the abstract cluster ----
+// ---- cluster model ----
 
-/// A WAL record. A log that holds it holds all before it.
+/// A WAL record. A WAL that contains it also contains all records before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Record {
     epoch: u64,
-    /// Whether a commit waits for it; promotion records are nobody's.
+    /// Whether a commit waits for the record. False for promotion records.
     commit: bool,
     id: u64,
 }
@@ -177,29 +177,31 @@ struct Member {
     ended: u64,
     /// The data directory is lost.
     wiped: bool,
-    /// A copy or rewind that counts once it has flushed up to here in this epoch.
+    /// Set after a re-clone or rewind: the member counts once it has flushed up to this (epoch,
+    /// LSN).
     unproven: Option<(u64, usize)>,
-    /// The epoch whose primary it streams from; `None` once sealed.
+    /// Epoch of the primary that the member streams from; `None` once sealed.
     following: Option<u64>,
 }
 
-/// A primary that runs, rightly or not.
+/// A running primary, current or stale.
 #[derive(Debug, Clone)]
 struct Running {
     who: usize,
     promoted: bool,
-    /// The configurations in force as it knows them.
+    /// Synchronous configurations that this primary believes to be in force.
     view: Vec<SyncConfig>,
-    /// What a walsender or a backend may have: all since every walsender was last replaced.
+    /// Configurations that a walsender or backend may still use: all since the walsenders were last
+    /// replaced.
     in_use: Vec<SyncConfig>,
-    /// How far each standby ever confirmed.
+    /// Highest LSN that each standby has acknowledged.
     flushed: BTreeMap<usize, usize>,
     barrier: Option<(Vec<SyncConfig>, usize)>,
     confirmed: Option<Vec<SyncConfig>>,
 }
 
-/// What the adversary does next. Numbers are taken modulo what there is, and what is not possible
-/// does nothing, so that every list is a history, and so is every shorter one.
+/// The adversary's next action. Numbers wrap around and impossible actions do nothing, so every
+/// list of actions is a valid history, also after shrinking.
 #[derive(Debug, Clone)]
 enum Act {
     Register {
@@ -207,7 +209,7 @@ enum Act {
         priority: i32,
         tag: u8,
     },
-    /// The primary writes, and these flush all that they can.
+    /// The primary writes a commit, and the standbys in `mask` flush all they can.
     Commit {
         by: usize,
         mask: u8,
@@ -227,11 +229,12 @@ enum Act {
     Crash {
         by: usize,
     },
-    /// The primary hears what is in force, and writes the newest names.
+    /// The primary learns the configurations in force and writes the newest
+    /// `synchronous_standby_names`.
     Learn {
         by: usize,
     },
-    /// Its walsenders are replaced: all have the newest names.
+    /// The primary's walsenders are replaced, so all use the newest configuration.
     Refresh {
         by: usize,
     },
@@ -245,7 +248,7 @@ enum Act {
         by: usize,
     },
     RecordPromotion,
-    /// A change begins; where `learn` says so, the primary hears of it at once.
+    /// A configuration change begins. With `learn`, the primary learns of it immediately.
     Begin {
         w: u32,
         mask: u8,
@@ -265,30 +268,31 @@ enum Act {
         w: u32,
         n: u8,
     },
-    /// Close, seal these, grant.
+    /// Closes the epoch, seals the members in `mask`, and grants the next epoch.
     TakeOver {
         mask: u8,
         stopped: bool,
         w: u32,
         n: u8,
     },
-    /// The same with the operator's word that commits may be lost.
+    /// A failover with data loss accepted by the operator.
     TakeOverLossy {
         mask: u8,
         w: u32,
         n: u8,
     },
-    /// All the steps up to active, or to the end of a change, with these standbys.
+    /// Runs all steps to activation, or to the end of a configuration change, with the standbys in
+    /// `mask`.
     Settle {
         mask: u8,
     },
-    /// The next proposal is sent, and does not arrive yet.
+    /// Delays the delivery of the next proposal.
     Delay,
-    /// A proposal of before arrives, or arrives again.
+    /// Delivers an earlier proposal, late or a second time.
     Deliver {
         which: usize,
     },
-    /// Another leader of the control plane, which remembers nothing.
+    /// Elects a new Raft leader, which has no observations.
     Elect,
 }
 
@@ -330,7 +334,7 @@ fn act() -> impl Strategy<Value = Act> {
     ]
 }
 
-/// How often what was worth trying came to pass.
+/// Counts of the interesting events that the generated histories reached.
 #[derive(Debug, Clone, Copy, Default)]
 struct Tally {
     grants: u32,
@@ -339,7 +343,7 @@ struct Tally {
     mixed: u32,
     /// Grants after an epoch that never became active.
     failed: u32,
-    /// Commits that a primary of an older epoch tried.
+    /// Commits attempted by the primary of an older epoch.
     zombies: u32,
 }
 
@@ -347,13 +351,13 @@ struct World {
     bench: Bench,
     members: Vec<Member>,
     running: BTreeMap<u64, Running>,
-    /// To whom each epoch was granted, and what was in force then.
+    /// Grantee of each epoch, and the configurations in force at the grant.
     grants: BTreeMap<u64, (usize, Vec<SyncConfig>)>,
-    /// The log of whoever was granted the last epoch, as it was then.
+    /// WAL of the latest grantee at the time of its grant.
     chosen: Log,
-    /// Of each epoch, the longest log that was acknowledged.
+    /// Longest acknowledged WAL of each epoch.
     acknowledged: BTreeMap<u64, Log>,
-    /// Every proposal, with the log of whom it grants an epoch.
+    /// Every proposal sent. A grant is paired with the grantee's WAL.
     sent: Vec<(Change, Log)>,
     delay: bool,
     /// Whether the last granted epoch became active.
@@ -363,7 +367,8 @@ struct World {
 }
 
 impl World {
-    /// `a` is active with `ANY w` of the others, which stream.
+    /// Builds a cluster in which `a` is the active primary with `ANY w` of the others, all
+    /// streaming.
     fn new(count: usize, w: u32) -> Self {
         let mut bench = Bench::initial(&NAMES[..count].join(" "), SynchronousMode::Quorum, w);
         let state = bench.control.clusters.values_mut().next().unwrap();
@@ -406,12 +411,12 @@ impl World {
         self.running.values().any(|r| r.who == who)
     }
 
-    /// The epoch of a running primary, the newest first.
+    /// Returns the epoch of the `by`-th running primary, newest first.
     fn pick(&self, by: usize) -> Option<u64> {
         self.running.keys().rev().nth(by % self.running.len().max(1)).copied()
     }
 
-    // ---- what members do ----
+    // ---- member actions ----
 
     fn write(&mut self, epoch: u64, commit: bool) {
         let Some(who) = self.running.get(&epoch).map(|r| r.who) else { return };
@@ -433,8 +438,8 @@ impl World {
         *flushed = end.max(*flushed);
     }
 
-    /// Streams from a primary, after a rewind or a copy where needed. A copy of a source that
-    /// lags lacks the last records.
+    /// Makes a member stream from a primary, after a rewind or re-clone if needed. A clone of a
+    /// lagging source lacks the last `lag` records.
     fn follow(&mut self, who: usize, epoch: u64, lag: usize) {
         let Some(primary) = self.running.get(&epoch).filter(|p| p.promoted) else { return };
         let source = self.members[primary.who].log.clone();
@@ -462,7 +467,8 @@ impl World {
         self.flush(who, 0);
     }
 
-    /// Takes an epoch up that was granted: also late, as long as nothing later was promised.
+    /// Accepts a granted epoch. This may happen late, as long as the member has promised no later
+    /// epoch.
     fn accept(&mut self, epoch: u64) {
         let Some((who, then)) = self.grants.get(&epoch).cloned() else { return };
         let member = &self.members[who];
@@ -512,7 +518,7 @@ impl World {
         }
     }
 
-    /// The primary of an epoch is gone for good, and never runs it again.
+    /// Stops the primary of an epoch permanently: it never runs in that epoch again.
     fn stop(&mut self, epoch: u64) {
         let who = self.grants.get(&epoch).map_or(0, |(who, _)| *who);
         self.running.remove(&epoch);
@@ -538,7 +544,7 @@ impl World {
         lineage
     }
 
-    // ---- what is proposed ----
+    // ---- proposals ----
 
     fn propose(&mut self, change: Change, log: Log) {
         self.sent.push((change.clone(), log.clone()));
@@ -575,7 +581,8 @@ impl World {
         self.chosen = log;
         self.tally.grants += 1;
         if given_up {
-            // Given up by the operator's word, and so is what older primaries acknowledge yet.
+            // The operator accepted the loss, including commits that older primaries may still
+            // acknowledge.
             let epoch = self.epoch();
             self.acknowledged.retain(|e, _| *e >= epoch);
             self.grants.retain(|e, _| *e >= epoch);
@@ -595,7 +602,7 @@ impl World {
         }
     }
 
-    /// The evidence of those among `mask` who can give any.
+    /// Returns the evidence of the members in `mask` that can give any.
     fn evidence(&self, mask: u8, as_if_sealed: bool) -> Vec<Sealed> {
         let next = self.epoch() + 1;
         let one = |who: usize| {
@@ -625,7 +632,7 @@ impl World {
         let wished = wish(state, self.bench.wall);
         let proof = if loss.is_some() { Proof::Waived } else { Proof::Quorum };
         let chosen = choose(state, &evidence, wished.as_ref(), proof);
-        // The bound on lost bytes is for asynchronous clusters, and must not help here.
+        // `max_lag_bytes` applies only to asynchronous clusters and must have no effect here.
         let within_lag_of = Some(Lsn(1));
         let who = chosen.map_or(0, |s| bit(&s.member).trailing_zeros() as usize);
         let tagged =
@@ -650,7 +657,7 @@ impl World {
         self.propose(change, log);
     }
 
-    /// Whatever members would be asked: a choice that is not refused loses nothing.
+    /// Asserts that no subset of the members yields an accepted choice that loses a commit.
     fn every_choice_is_safe(&self) {
         let able = bits(self.evidence(127, true).iter().map(|s| &s.member));
         for mask in (0..128u8).filter(|mask| mask & !able == 0) {
@@ -804,8 +811,8 @@ impl World {
         }
     }
 
-    /// What happens by itself: every primary acknowledges what it can, by the loosest reading of
-    /// its configurations, and barriers are confirmed.
+    /// Runs the background progress: every primary acknowledges what it can under the weakest
+    /// combination of its configurations, and barriers complete.
     fn after(&mut self) {
         for (epoch, primary) in self.running.iter_mut().filter(|(_, p)| p.promoted) {
             let log = &self.members[primary.who].log;
@@ -842,8 +849,8 @@ impl World {
 
 const CASES: u32 = 256;
 
-/// Whoever is granted an epoch holds every commit that was acknowledged, by whatever primary,
-/// under whatever configuration, whatever else happened, and whoever was asked.
+/// Every grantee holds every acknowledged commit, regardless of the primary and configuration that
+/// acknowledged it, of other events, and of which members gave evidence.
 #[test]
 fn no_acknowledged_commit_is_lost() {
     let total = Cell::new(Tally::default());
@@ -870,7 +877,7 @@ fn no_acknowledged_commit_is_lost() {
     if let Err(found) = result {
         panic!("{found}");
     }
-    // A history in which nothing happens shows nothing.
+    // Check that the histories were not trivial.
     let t = total.get();
     assert!(t.grants > 2 * CASES && t.commits > 2 * CASES && t.failed > CASES / 2, "{t:?}");
     assert!(t.changes > CASES / 8 && t.mixed > CASES / 8 && t.zombies > CASES / 8, "{t:?}");

@@ -1,4 +1,4 @@
-//! Takeovers that do not wait for the lease of the primary before.
+//! Tests of early failover, which does not wait for the previous primary's lease to expire.
 
 use quorate_types::{Epoch, Lsn};
 
@@ -11,7 +11,7 @@ use crate::observation::{Condition, Sealed};
 use crate::plan::tests::settled;
 use crate::state::CloseReason;
 
-/// From here on takeovers are early, or not.
+/// Enables or disables early failover.
 fn choose(bench: &mut Bench, early: bool) {
     let (expect_revision, mut spec) = (bench.state().spec_revision, bench.state().spec.clone());
     spec.early_takeover = early;
@@ -27,7 +27,8 @@ fn on(basis: Basis, bench: &Bench, evidence: Vec<Sealed>) -> Change {
 fn an_early_grant_needs_silence_and_no_less() {
     let b = || sealed("b", 3, 2, 500);
     let stale = Sealed { promised: Epoch(2), ..sealed("c", 3, 2, 400) };
-    // Whoever held the epoch has all of it. That its own standbys confirm no more is another matter.
+    // The holder has all WAL of its epoch, but that does not prove that its standbys have stopped
+    // acknowledging.
     let stopped = holder("a", 3, 2, 400, 2);
     let table = [
         (false, vec![b(), sealed("c", 3, 2, 400)], Err("epoch.stop-proven")),
@@ -68,7 +69,7 @@ fn every_configuration_in_force_has_to_be_silent() {
 
 #[test]
 fn what_allows_a_loss_allows_no_early_grant() {
-    // A primary that waits for nobody acknowledges for as long as it runs.
+    // An asynchronous primary acknowledges commits for as long as it runs.
     let mut bench = Bench::active("a b", 1);
     choose(&mut bench, true);
     let (expect_epoch, to) = (Epoch(2), numbered(&bench, any(2, 0, "")));
@@ -88,7 +89,7 @@ fn what_allows_a_loss_allows_no_early_grant() {
 fn a_leader_does_not_wait_where_nobody_can_acknowledge() {
     let table = [
         (true, Level::SECOND, "b c", Some(Basis::Sealed)),
-        // An older version would not know what it is granted on.
+        // An older version would not understand the basis of the grant.
         (true, Level::FIRST, "b c", None),
         (false, Level::SECOND, "b c", None),
         (true, Level::SECOND, "b", None),
@@ -122,7 +123,8 @@ fn a_leader_does_not_wait_where_nobody_can_acknowledge() {
 
 #[test]
 fn a_holder_that_is_gone_is_not_waited_for() {
-    // (who finds nobody, whether takeovers are early, whether this leader has heard it, after how long the epoch is closed)
+    // (standbys that find the primary gone, early failover enabled, leader has heard from the
+    // primary, ms until the epoch is closed)
     let table = [
         ("b c", true, true, 750),
         ("b", true, true, 2_200),

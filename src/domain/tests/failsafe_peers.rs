@@ -1,5 +1,5 @@
-//! Peers of a primary with failsafe: who bears witness at a grant, who may leave, and what is left
-//! where all of them are lost.
+//! Tests of failsafe peers: which members can witness a grant, which may be removed, and what
+//! happens when all are lost.
 
 use quorate_types::{Epoch, Lsn};
 
@@ -19,8 +19,9 @@ use crate::state::{CloseReason, ClusterSpec, SynchronousMode};
 
 const E: Epoch = Epoch(2);
 
-/// `a` is active in epoch 2 of `ANY 1 (b)` with failsafe; `b` and `c` are its peers, and `c` may not
-/// lead. `d` joined since, and is all of the configuration in force.
+/// Builds a cluster in which `a` is active in epoch 2, granted with `ANY 1 (b)` and failsafe. `b`
+/// and `c` are its peers, and `c` is not promotable. `d` joined later and is now the only
+/// synchronous standby.
 fn bench() -> Bench {
     let mut bench = Bench::empty();
     let plain = spec("a b c", SynchronousMode::Quorum, 1);
@@ -40,7 +41,7 @@ fn bench() -> Bench {
     bench
 }
 
-/// The configuration in force is `ANY 1 (list)` from here on.
+/// Changes the synchronous configuration to `ANY 1 (list)`.
 fn to(bench: &mut Bench, list: &str) {
     let to = numbered(bench, any(bench.state().epoch.0, 1, list));
     let (expect_epoch, expect_syncs) = (bench.state().epoch, bench.state().syncs.clone());
@@ -49,7 +50,7 @@ fn to(bench: &mut Bench, list: &str) {
     bench.ok(Change::FinishSyncChange { expect_epoch, expect_syncs });
 }
 
-/// Sealed for epoch 3, with all of epoch 2.
+/// Evidence of a member that is sealed for epoch 3 with all WAL of epoch 2.
 fn of_two(name: &str) -> Sealed {
     let lineage = Lineage::root(Epoch(1)).with(E, Lsn(200));
     Sealed { lineage, ..sealed(name, 3, 2, 500) }
@@ -78,7 +79,7 @@ fn a_peer_that_may_not_lead_bears_witness() {
     assert_eq!(rule(&mut bench, &[("x", 3)]), "failsafe.peer-sealed", "nobody knows it");
     let mut more = bench.clone();
     more.ok(witnessed(&more, &[("c", 3)]));
-    // The holder, whatever its data is: its PostgreSQL of that epoch has ended.
+    // The holder is a witness whatever its data: its PostgreSQL of that epoch has stopped.
     bench.ok(witnessed(&bench, &[("a", 3)]));
 }
 
@@ -87,7 +88,7 @@ fn a_witness_decides_nothing_about_data() {
     let mut bench = bench();
     to(&mut bench, "b d");
     bench.close(CloseReason::LeaseLost, false);
-    // Both of them are needed, and b is only a witness.
+    // The read quorum needs both b and d, and b is only a witness.
     let refused = bench.refused(witnessed(&bench, &[("b", 3), ("c", 3)]));
     assert_eq!(refused.rule().name, "takeover.read-quorum");
 }
@@ -113,7 +114,7 @@ fn the_leader_names_witnesses_where_they_are_needed() {
     leader.hears("c", standby("c", 2, 500));
     let plan = leader.plan(&bench);
     assert!(matches!(plan.proposal, Some(Change::Close { .. })), "{plan:?}");
-    // One that would have to replay for hours first is waited for by nobody.
+    // A delayed standby, which might need hours of replay to seal, is not waited for.
     let mut late = bench.clone();
     let mut delayed = crate::fixture::tagged("c");
     if let Change::RegisterMember { tags, .. } = &mut delayed {
@@ -126,12 +127,12 @@ fn the_leader_names_witnesses_where_they_are_needed() {
     leader.plan(&bench);
     leader.pass_ms(10_000);
     leader.hears("d", sealed_report(&of_two("d")));
-    // It has promised a primary to stand back: it does not say where its log ends.
+    // c has promised the primary to abstain, so it does not report the end of its WAL.
     leader.hears("c", Report { promised: Epoch(3), ..standby("c", 2, 500) });
     let plan = leader.plan(&bench);
     assert!(rules(&plan).contains(&"failsafe.peer-sealed"), "{plan:?}");
     assert_eq!(plan.proposal, None);
-    // A copy that is not proven will do.
+    // An unproven clone is good enough as a witness.
     let mut copy = sealed_report(&of_two("c"));
     if let Condition::Standby(view) = &mut copy.condition {
         view.counts = false;
@@ -190,13 +191,13 @@ fn what_max_lag_bytes_is_measured_from_is_what_peers_were_told() {
         leader.plan(&bench)
     };
     assert!(matches!(plan(None).proposal, Some(Change::Grant(_))), "{:?}", plan(None));
-    // It went on without controllers, and without streaming to anybody.
+    // The primary kept writing without controllers and without streaming standbys.
     let far = plan(Some(90_000));
     assert_eq!(far.proposal, None);
     assert_eq!(rules(&far).last(), Some(&"takeover.max-lag"));
 }
 
-// ---- who may leave ----
+// ---- member removal ----
 
 fn begin_removal(member: &str, epoch: u64) -> Change {
     let (expect_epoch, by) = (Epoch(epoch), "ops".to_owned());
@@ -212,11 +213,11 @@ fn finish_removal(member: &str, epoch: u64) -> Change {
 fn the_last_peer_stays_until_another_epoch_begins() {
     let mut bench = bench();
     bench.ok(begin_removal("c", 2));
-    // Not after one that leaves already, either.
+    // The same holds while the other peer's removal is pending.
     let refused = bench.refused(begin_removal("b", 2));
     assert_eq!(refused.rule().name, "failsafe.last-peer");
     assert!(refused.to_string().contains("b is the last peer of a"), "{refused}");
-    // The leader knows better whether the others answer.
+    // The leader also considers whether the other peers respond.
     let mut leader = Leader::new();
     leader.plan(&bench);
     let check = |leader: &Leader| {
@@ -228,7 +229,7 @@ fn the_last_peer_stays_until_another_epoch_begins() {
     assert_ne!(check(&leader).map_err(|e| e.rule().name), Err("failsafe.last-peer"));
     bench.ok(finish_removal("c", 2));
     assert_eq!(bench.refused(begin_removal("b", 2)).rule().name, "failsafe.last-peer");
-    // The way out: d takes over, and a is its peer.
+    // The fix: fail over to `d`, which makes `a` a peer.
     bench.close(CloseReason::LeaseLost, false);
     bench.ok(Change::RecordStop { expect_epoch: E });
     bench.ok(grant(&bench, "d", vec![of_two("d")], any(3, 1, "a")));
@@ -264,7 +265,7 @@ fn of_two_members_one_leaves_once_failsafe_is_off() {
         spec,
         by: "ops".to_owned(),
     });
-    // It is to leave, and an epoch with failsafe begins before it has left.
+    // b's removal begins, and an epoch with failsafe starts before it completes.
     bench.ok(begin_removal("b", 2));
     on(&mut bench, true);
     again(&mut bench);
@@ -288,15 +289,15 @@ fn of_two_members_one_leaves_once_failsafe_is_off() {
     bench.ok(finish_removal("b", 4));
 }
 
-// ---- a control plane that was recovered by hand ----
+// ---- manually recovered control plane ----
 
 fn raise(bench: &Bench, list: &[&str]) -> Change {
     let known = list.iter().map(|n| (m(n), E)).collect();
     Change::RaiseEpoch { expect_epoch: bench.state().epoch, known, accept_missing: None }
 }
 
-/// `a` and `b` are stated to be lost. `c`, the last who was asked, is heard, and lost for good after
-/// the epoch was raised: `d` has everything.
+/// `a` and `b` are declared lost. `c`, the last peer, reports once and is permanently lost after
+/// the epoch was raised. `d` has all WAL.
 #[test]
 fn a_peer_that_is_lost_after_the_epoch_was_raised_can_be_accepted() {
     let mut bench = bench();
@@ -330,7 +331,7 @@ fn a_peer_that_is_lost_after_the_epoch_was_raised_can_be_accepted() {
         accept_data_loss: true,
         by: "me".to_owned(),
     });
-    // While c is heard it only has to be sealed.
+    // While c reports, it only has to be sealed.
     let mut other = leader.clone();
     other.plan(&bench);
     other.pass_ms(6_000);
@@ -339,7 +340,7 @@ fn a_peer_that_is_lost_after_the_epoch_was_raised_can_be_accepted() {
     other.hears("c", down);
     assert!(!matches!(other.plan(&bench).proposal, Some(Change::RaiseEpoch { .. })));
 
-    // An agent that is started anew is not lost.
+    // A restarting agent does not count as lost.
     let mut soon = leader.clone();
     soon.hears("c", report("c", Condition::Down));
     soon.plan(&bench);
@@ -355,7 +356,7 @@ fn a_peer_that_is_lost_after_the_epoch_was_raised_can_be_accepted() {
     bench.ok(raised);
     assert!(bench.state().epoch > first.next());
     assert_eq!(bench.state().verify.as_ref().unwrap().lost, names("a b c"));
-    // Once is enough.
+    // The epoch is not raised again.
     leader.plan(&bench);
     leader.pass_ms(6_000);
     hears_d(&mut leader, &bench);

@@ -1,8 +1,8 @@
-//! A random walk over failsafe: a primary that renews and asks, peers that promise, seal, report
-//! and start anew, controllers that are lost and come back, clocks at their worst. Whatever comes:
-//! from the grant of the next epoch on no lease of the last one runs.
+//! Random-walk test of failsafe. A primary renews its lease and asks its peers; peers promise,
+//! seal, report and restart; controllers fail and return; clocks drift as far as allowed. In every
+//! case, the old lease is over by the time the next epoch is granted.
 //!
-//! And each rule is needed: without it the same walk finds two holders.
+//! Each rule is also shown to be necessary: without it, the same walk finds two holders at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
@@ -23,28 +23,28 @@ use crate::observation::Sealed;
 use crate::state::{CloseReason, ClusterSpec, ClusterState, SynchronousMode};
 
 const E: Epoch = Epoch(2);
-/// Clocks are wrong by up to a fifth, so that what allows for it is seen.
+/// Clock rate error of up to 20 %, large enough to exercise the allowance for it.
 const PPM: i64 = 200_000;
 const WALKS: u64 = 3_000;
 const STEPS: usize = 300;
 
-/// A rule that is left out.
+/// The rule that a walk omits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Without {
     Nothing,
     /// A grant by expiry needs no sealed peer.
     PeerSeal,
-    /// A peer that has promised goes on to say where its log ends.
+    /// A peer that has promised still reports the end of its WAL.
     Promise,
-    /// It stands back for the length of the lease, as if all clocks were equal.
+    /// A peer abstains for exactly one lease, as if all clocks ran at the same rate.
     ClockFactor,
-    /// An agent that starts anew takes part at once.
+    /// A restarted agent takes part in a grant immediately.
     RestartWait,
     /// One peer may be missing.
     EveryPeer,
-    /// The lease is counted from the last answer.
+    /// The lease is counted from the last reply.
     SentBefore,
-    /// Who has promised the next epoch promises all the same.
+    /// A peer promises even though it has promised the next epoch.
     NextEpochBinds,
 }
 
@@ -103,8 +103,8 @@ fn shows(true_ms: u64, ppm: i64) -> BootTime {
     BootTime::from_nanos(u64::try_from(ns).unwrap())
 }
 
-/// `a` is active in an epoch that was granted with failsafe, and `d` has joined since: it alone is
-/// a read quorum, and no peer of the epoch.
+/// Builds a cluster in which `a` is active in an epoch granted with failsafe. `d` joined later: it
+/// alone is a read quorum, and it is not a peer.
 fn begin() -> &'static Bench {
     static BENCH: OnceLock<Bench> = OnceLock::new();
     BENCH.get_or_init(|| {
@@ -175,7 +175,7 @@ impl World {
         shows(self.true_ms, self.ppm)
     }
 
-    /// Whether the holder's lease runs, to its very end.
+    /// Whether the holder's lease is still running, counted to its full TTL.
     fn lease_runs(&self) -> bool {
         self.lease.is_some_and(|l| self.now().since(l.sent(&self.timing)).as_millis() < 3_000)
     }
@@ -208,7 +208,7 @@ impl World {
 
     // ---- the holder ----
 
-    /// The next step of a round of questions.
+    /// Runs the next step of a round of promise requests.
     fn ask(&mut self) {
         let now = self.now();
         let Some(mut round) = self.round.take() else {
@@ -326,7 +326,7 @@ impl World {
         let true_ms = self.true_ms;
         let peer = self.peers.get_mut(&name).unwrap();
         match self.without {
-            // It has lost its promises, and does not know.
+            // The agent loses its promises and does not allow for that.
             Without::RestartWait => peer.abstention = Abstention::new(at_ms(0)),
             _ => peer.abstention = Abstention::new(shows(true_ms, peer.ppm)),
         }
@@ -389,8 +389,8 @@ impl World {
     }
 }
 
-/// Walks. Returns whether two held at once, how often peers kept a lease, and whether the next epoch
-/// was granted.
+/// Runs one walk. Returns whether there were two holders at once, how often the peers extended the
+/// lease, and whether the next epoch was granted.
 fn walk(without: Without, seed: u64) -> (bool, u32, bool) {
     let mut world = World::new(without, seed);
     for _ in 0..STEPS {
@@ -412,7 +412,7 @@ fn two_never_hold_at_once() {
         granted += u32::from(next);
         both += u32::from(rounds > 0 && next);
     }
-    // The walk goes where it matters.
+    // Check that the walks reach the interesting states.
     assert!(kept > 1_000 && granted > 200 && both > 100, "{kept} {granted} {both}");
 }
 

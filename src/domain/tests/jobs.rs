@@ -1,5 +1,5 @@
-//! Restarts, reloads, reinitialisations, pauses, and what is scheduled: what may begin them, what
-//! they step through, and how each ends.
+//! Tests of restarts, reloads, reinitializations, pauses and scheduled operations: their
+//! preconditions, steps and outcomes.
 
 use quorate_types::{Epoch, WallMillis};
 
@@ -35,7 +35,7 @@ fn rolling(bench: &Bench, leader: &Leader) -> Change {
     starting(checked.unwrap())
 }
 
-/// A standby that streams, in another life of its guard.
+/// Builds the report of a streaming standby with a new guard instance.
 fn restarted(name: &str, epoch: u64) -> Report {
     Report { guard: Some(guard(b'Z')), ..standby(name, epoch, 500) }
 }
@@ -48,7 +48,7 @@ fn finished(bench: &Bench) -> &Outcome {
     &bench.state().finished.back().unwrap().outcome
 }
 
-/// Carries out what the leader wants, until it wants nothing.
+/// Applies the leader's proposals until there are none. Returns their number.
 fn run(bench: &mut Bench, leader: &mut Leader) -> usize {
     let mut steps = 0;
     while let Some(change) = leader.plan(bench).proposal {
@@ -71,11 +71,11 @@ fn a_standby_is_restarted_once() {
     assert_eq!(asked(&bench, "c"), None);
     assert_eq!(rules(&leader.plan(&bench)), ["operation.under-way"]);
     assert_eq!(leader.plan(&bench).proposal, None, "it is the same life of the guard");
-    // One job a member, and no other operation that would pull it away.
+    // One job per member, and no other operation that involves the member.
     assert_eq!(bench.refused(standby_restart("b")).rule().name, "operation.one-a-member");
     let to_b = Change::StartSwitchover { expect_epoch: Epoch(2), target: m("b"), by: by() };
     assert_eq!(bench.refused(to_b).rule().name, "operation.one-a-member");
-    // It is down for a moment, and comes back in another life: that is the end, and not before it
+    // The member goes down and returns with a new guard. The restart completes only once it
     // streams.
     leader.hears("b", Report { guard: None, ..report("b", Condition::Down) });
     assert_eq!(leader.plan(&bench).proposal, None);
@@ -144,7 +144,8 @@ fn a_primary_that_restarts_is_granted_the_next_epoch() {
     let change = leader.plan(&bench).proposal.unwrap();
     assert!(matches!(change, Change::Close { stopped: true, .. }), "{change:?}");
     bench.ok(change);
-    // The others are sealed first: it is waited for, as long as a start may take.
+    // The standbys seal first. The leader waits for the old primary for as long as a start may
+    // take.
     leader.hears("b", sealed_report(&sealed("b", 3, 2, 500)));
     leader.hears("c", sealed_report(&sealed("c", 3, 2, 500)));
     assert_eq!(leader.plan(&bench).proposal, None);
@@ -158,7 +159,7 @@ fn a_primary_that_restarts_is_granted_the_next_epoch() {
     bench.ok(activation(&bench));
     assert_eq!(*finished(&bench), Outcome::Done { primary: m("a") });
 
-    // It does not come back: another takes over, and the operation says so.
+    // If the old primary does not return, another member is promoted and the operation fails.
     never.1.pass_ms(RESTART_WAIT.as_millis() as u64);
     never.1.hears("b", sealed_report(&sealed("b", 3, 2, 500)));
     never.1.hears("c", sealed_report(&sealed("c", 3, 2, 500)));
@@ -184,24 +185,24 @@ fn a_rolling_restart_takes_the_standbys_one_by_one_and_the_primary_last() {
     bench.ok(Change::StepOperation { operation: id, step: Step::Restart(m("b")) });
     assert_eq!(bench.state().restart_of(&m("b")), Some(&guard(b'b')));
     assert_eq!(bench.state().restart_of(&m("c")), None);
-    // Nobody else before it is back.
+    // No other member restarts before b is back.
     assert_eq!(step(&mut leader, &bench), None);
     assert_eq!(rules(&leader.plan(&bench)), ["operation.under-way"]);
     leader.hears("b", restarted("b", 2));
-    // And the primary has to see it stream.
+    // The primary must also see b streaming.
     leader.hears("a", crate::fixture::primary("a", 2, "c", Some(&bench.state().syncs)));
     assert_eq!(step(&mut leader, &bench), None);
     leader.hears("a", crate::fixture::primary("a", 2, "b c", Some(&bench.state().syncs)));
     assert_eq!(step(&mut leader, &bench), Some(Step::Restart(m("c"))));
     bench.ok(Change::StepOperation { operation: id, step: Step::Restart(m("c")) });
-    // However long the standbys took, the primary's turn has its own time.
+    // The primary's step has its own deadline, however long the standbys took.
     leader.pass_ms(120_000);
     all_well(&bench, &mut leader, "a b c");
     leader.renewed(2);
     leader.hears("b", restarted("b", 2));
     leader.hears("c", restarted("c", 2));
     let Some(Step::HandOver(target)) = step(&mut leader, &bench) else { panic!("no switchover") };
-    // Until then it can be called off, and not after.
+    // The operation can be canceled until the handover, but not after.
     let mut stopped = bench.clone();
     stopped.ok(Change::CancelOperation { operation: id, by: by() });
     bench.ok(Change::StepOperation { operation: id, step: Step::HandOver(target.clone()) });
@@ -256,7 +257,7 @@ fn what_is_copied_anew_leaves_the_quorum_first() {
     bench.ok(reinitialise("b"));
     let id = bench.state().jobs[&m("b")].id;
     assert_eq!(copied(&bench), None, "commits may be in b alone");
-    // Both configurations are in force until the change is confirmed.
+    // Both configurations are in force until the barrier is acknowledged.
     let change = leader.plan(&bench).proposal.unwrap();
     let Change::BeginSyncChange { to, .. } = &change else { panic!("{change:?}") };
     assert!(!to.members.contains(&m("b")), "{to}");
@@ -269,7 +270,8 @@ fn what_is_copied_anew_leaves_the_quorum_first() {
     assert_eq!(bench.state().syncs.len(), 1);
     assert_eq!(copied(&bench), None, "it may still be called off");
     bench.clone().ok(Change::CancelOperation { operation: id, by: by() });
-    // What was planned before the step, and comes after it, does not bring it back.
+    // A change that was planned before the step but applied after it cannot put b back in the
+    // quorum.
     let back = Change::BeginSyncChange {
         expect_epoch: Epoch(2),
         expect_syncs: bench.state().syncs.clone(),
@@ -282,7 +284,7 @@ fn what_is_copied_anew_leaves_the_quorum_first() {
     assert_eq!(bench.refused(back).rule().name, "sync.valid");
     let off = Change::CancelOperation { operation: id, by: by() };
     assert_eq!(bench.refused(off).rule().name, "operation.revocable");
-    // Its deadline ends nothing while it may be about to give its data up.
+    // The deadline does not end the operation while the member may be about to discard its data.
     let (mut late, mut waiting) = (bench.clone(), leader.clone());
     waiting.plan(&late);
     waiting.pass_ms(86_400_000);
@@ -291,7 +293,7 @@ fn what_is_copied_anew_leaves_the_quorum_first() {
     waiting.hears("b", Report { data: Data::Incomplete, ..report("b", Condition::Down) });
     late.ok(waiting.plan(&late).proposal.unwrap());
     assert!(matches!(finished(&late), Outcome::Failed { .. }));
-    // It counts again only once it is done, and proven.
+    // b counts again only once its clone is complete and has caught up.
     assert_eq!(leader.plan(&bench).proposal, None);
     leader.hears("b", Report { copied_for: id, ..standby("b", 2, 500) });
     bench.ok(leader.plan(&bench).proposal.unwrap());
@@ -311,7 +313,7 @@ fn a_primary_that_is_lost_while_a_standby_is_copied_anew_is_replaced() {
     let (mut bench, mut leader) = settled("a b c", 1);
     bench.ok(reinitialise("b"));
     let id = bench.state().jobs[&m("b")].id;
-    // Before anything is given up it is needed like any other.
+    // Until its data may be discarded, b is needed like any other standby.
     let mut needed = (bench.clone(), leader.clone());
     let take_over = |bench: &mut Bench, leader: &mut Leader, sealed_ones: &[&str]| {
         bench.close(CloseReason::LeaseLost, false);
@@ -328,7 +330,8 @@ fn a_primary_that_is_lost_while_a_standby_is_copied_anew_is_replaced() {
     assert_eq!((sync.w, sync.members.len()), (1, 1), "{sync}");
     assert!(sync.members.contains(&m("b")) || sync.members.contains(&m("c")), "{sync}");
 
-    // After it c is granted, and waits for a, until the copy of b is proven.
+    // After that point c is granted the epoch, and its commits wait for a until b's clone has
+    // caught up.
     bench.ok(leader.plan(&bench).proposal.unwrap());
     all_well(&bench, &mut leader, "a b c");
     bench.ok(leader.plan(&bench).proposal.unwrap());
@@ -363,7 +366,7 @@ fn a_rolling_restart_waits_for_a_member_that_has_a_job() {
     let (mut bench, mut leader) = settled("a b c", 1);
     bench.ok(rolling(&bench, &leader));
     bench.ok(Change::StartReload { member: m("b"), by: by() });
-    // It is waited for, and the planner is free for everything else.
+    // The rolling restart waits for the job, without blocking the planner.
     assert_eq!(leader.plan(&bench).proposal, None);
     assert_eq!(rules(&leader.plan(&bench)), ["operation.under-way", "operation.under-way"]);
     leader.pass_ms(60_000);
@@ -414,9 +417,9 @@ fn under_a_pause_nothing_is_closed_and_nothing_granted() {
     let over = Change::StartSwitchover { expect_epoch: Epoch(2), target: m("b"), by: by() };
     assert_eq!(bench.refused(over).rule().name, "cluster.paused");
     assert_eq!(bench.refused(all).rule().name, "cluster.paused");
-    // A standby may be restarted: nobody is promoted by that.
+    // A standby may be restarted, because that promotes no member.
     bench.ok(standby_restart("b"));
-    // The primary ends, and that is how it stays.
+    // The primary stops, and no failover follows.
     leader.hears("a", ended("a", 2, true));
     assert_eq!(leader.plan(&bench).proposal, None);
     leader.pass_ms(60_000);
@@ -451,11 +454,11 @@ fn a_closed_epoch_is_followed_by_no_grant_under_a_pause_whatever_the_proposer_be
     bench.ok(Change::Pause { until: Some(WallMillis(bench.wall.0 + 1000)), by: by() });
     assert_eq!(bench.refused(granted.clone()).rule().name, "cluster.paused");
     assert_eq!(leader.plan(&bench).proposal, None);
-    // It ends by itself.
+    // The pause expires.
     bench.wall = WallMillis(bench.wall.0 + 1000);
     let change = leader.plan(&bench).proposal.unwrap();
     assert!(matches!(change, Change::Resume { .. }), "{change:?}");
-    // One that was made longer meanwhile stays.
+    // A pause that was extended in the meantime stays.
     let mut longer = bench.clone();
     longer.ok(Change::Pause { until: Some(WallMillis(bench.wall.0 + 9000)), by: by() });
     assert_eq!(longer.run(change.clone()), Reply::Nothing);
@@ -495,13 +498,13 @@ fn what_is_scheduled_begins_at_its_time_under_its_number() {
 fn what_cannot_begin_in_time_fails_and_is_never_late() {
     let (mut bench, mut leader) = settled("a b c", 1);
     let id = scheduled(&mut bench, 5_000);
-    // The control plane was away.
+    // The control plane was down at the scheduled time.
     let (mut away, mut back) = (bench.clone(), leader.clone());
     away.wall = WallMillis(away.wall.0 + 5_001 + GRACE_MS);
     run(&mut away, &mut back);
     assert!(away.state().operation.is_none());
     assert!(matches!(finished(&away), Outcome::Failed { .. }));
-    // A pause stands against it for a while.
+    // A pause delays the operation for a while.
     bench.ok(Change::Pause { until: None, by: by() });
     bench.wall = WallMillis(bench.wall.0 + 5_000);
     assert_eq!(leader.plan(&bench).proposal, None);
@@ -530,7 +533,7 @@ fn what_cannot_be_scheduled_is_refused() {
     let more = later(1000, None, &bench);
     assert_eq!(refused(&mut bench, more), "schedule.valid");
     let id = *bench.state().scheduled.first_key_value().unwrap().0;
-    // Only what can be scheduled is begun under such a number.
+    // Only a schedulable change can start under a scheduled ID.
     let change = Box::new(register("d", "node-d", None));
     let begun = Change::StartScheduled { operation: id, change };
     assert_eq!(refused(&mut bench, begun), "schedule.valid");

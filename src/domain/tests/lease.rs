@@ -1,5 +1,5 @@
-//! The arithmetic of leases under any clocks within the bound, and a ledger under any order of
-//! events.
+//! Property tests of lease arithmetic for any clocks within the error bound, and of the ledger for
+//! any order of events.
 
 use std::time::Duration;
 
@@ -9,15 +9,15 @@ use quorate_types::{BootTime, Epoch};
 use crate::fixture::{at_ms, cluster};
 use crate::lease::{HolderLease, LeaderLedger, Timing};
 
-/// What a clock of this rate shows at a true time, in nanoseconds.
+/// Returns the reading, at the true time `true_ns`, of a clock with this rate error.
 fn shows(true_ns: u64, ppm: i64) -> BootTime {
     let scaled = i128::from(true_ns) * i128::from(1_000_000 + ppm) / 1_000_000;
     BootTime::from_nanos(u64::try_from(scaled).unwrap())
 }
 
 proptest! {
-    /// Whatever the clocks within the bound and the delays of the network: when the leader may
-    /// take over, the holder's process tree has been killed.
+    /// For any clocks within the bound and any network delay, the holder's process tree is killed
+    /// before the leader may fail over.
     #[test]
     fn the_holder_is_dead_before_the_leader_takes_over(
         ttl_ms in 500u64..60_000, holder_ppm in -10_000i64..=10_000, leader_ppm in -10_000i64..=10_000,
@@ -30,7 +30,7 @@ proptest! {
         prop_assert!(ledger.acknowledge(ticket));
         let lease = HolderLease::from_renewal(Epoch(2), shows(sent, holder_ppm), &timing);
         let takeover = ledger.expires(&cluster(), Epoch(2), &timing);
-        // The true time of the takeover, and what the holder's clock shows then.
+        // The true time of the failover, and the holder's clock reading at that time.
         let true_ns = i128::from(takeover.as_nanos()) * 1_000_000 / i128::from(1_000_000 + leader_ppm);
         let then = shows(u64::try_from(true_ns).unwrap(), holder_ppm);
         prop_assert!(then >= lease.kill_at, "{then:?} {lease:?}");
@@ -38,7 +38,8 @@ proptest! {
         prop_assert!(lease.stop_at < lease.kill_at);
     }
 
-    /// The base of a lease is never below a renewal that was, or can still be, acknowledged.
+    /// The lease start in the ledger is never before a renewal that was, or can still be,
+    /// acknowledged.
     #[test]
     fn the_base_covers_every_renewal(
         events in proptest::collection::vec((0u8..3, 1u64..3, 0usize..8), 1..60),
@@ -59,7 +60,7 @@ proptest! {
                 }
                 _ => ledger.refuse(open.remove(which % open.len()).0),
             }
-            // Only the newest epoch that was acknowledged matters: an older one is closed.
+            // Only the newest acknowledged epoch matters: an older one is closed.
             let newest = if acknowledged[2] > 0 { 2 } else { 1 };
             for epoch in newest..3 {
                 let pending = open.iter().filter(|(_, e, _)| *e == epoch).map(|(_, _, at)| *at);

@@ -1,4 +1,4 @@
-//! Data that is gone, or was taken back to an earlier time, and what the operator's word does about it.
+//! Tests of lost or reverted data, and of the effect of `--accept-data-loss`.
 
 use quorate_types::Epoch;
 
@@ -18,7 +18,7 @@ use crate::reconcile::{Action, Local, Process, reconcile};
 use crate::record::{DataMark, MemberRecord};
 use crate::state::CloseReason;
 
-/// A sealed member whose data counts in no quorum.
+/// Builds the report of a sealed member whose data counts in no quorum.
 fn uncounted(s: &Sealed) -> Report {
     let mut report = sealed_report(s);
     if let Condition::Standby(view) = &mut report.condition {
@@ -28,7 +28,8 @@ fn uncounted(s: &Sealed) -> Report {
     report
 }
 
-/// Epoch 2 is over, and the volumes of all members were taken back to an earlier time.
+/// Builds a cluster in which epoch 2 has ended and all members' volumes were reverted to an earlier
+/// time.
 fn restored() -> (Bench, Leader) {
     let (mut bench, mut leader) = settled("a b c", 1);
     leader.observed.level = Level::SECOND;
@@ -55,7 +56,7 @@ fn failover(target: Option<&str>, accept_data_loss: bool) -> Change {
 fn after_a_restore_of_all_volumes_the_operators_word_makes_a_primary() {
     let (mut bench, mut leader) = restored();
     assert_eq!(leader.plan(&bench).proposal, None);
-    // A failover without that word gives nothing up.
+    // A failover without accepted data loss grants nothing.
     let mut strict = (bench.clone(), leader.clone());
     strict.0.ok(failover(None, false));
     strict.1.plan(&strict.0);
@@ -68,7 +69,7 @@ fn after_a_restore_of_all_volumes_the_operators_word_makes_a_primary() {
         panic!("{:?}", leader.plan(&bench).findings)
     };
     assert_eq!((&grant.member, grant.uncounted.len()), (&m("b"), 3), "the newest of them");
-    // Only the word makes it good, whoever proposes it.
+    // The grant is valid only with accepted data loss, regardless of the proposer.
     let mut unasked = grant.clone();
     unasked.accept_data_loss = None;
     assert_eq!(bench.refused(Change::Grant(unasked)).rule().name, "takeover.evidence");
@@ -102,7 +103,7 @@ fn the_word_takes_data_that_counts_first_unless_it_names_another() {
     let (mut bench, mut leader) = restored();
     leader.hears("c", sealed_report(&sealed("c", 3, 2, 350)));
     let mut named = (bench.clone(), leader.clone());
-    // Two of three would be needed to prove that nothing is missing, were W 2.
+    // With `ANY 1 (b c)`, c alone cannot prove that no commit is missing.
     bench.control.clusters.values_mut().for_each(|c| c.syncs = vec![any(2, 1, "b c")]);
     named.0.control = bench.control.clone();
     bench.ok(failover(None, true));
@@ -131,7 +132,7 @@ fn released_agents_are_not_granted_what_they_would_refuse() {
     leader.observed.level = Level::FIRST;
     bench.ok(failover(None, true));
     assert_eq!(leader.plan(&bench).proposal, None);
-    // By the same word its agent has the data count.
+    // Once data loss is accepted, the member's own agent makes its data count.
     leader.hears("b", sealed_report(&sealed("b", 3, 2, 400)));
     let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else { panic!("no grant") };
     assert_eq!((&grant.member, grant.uncounted.len()), (&m("b"), 0));
@@ -165,7 +166,7 @@ fn data_that_counts_nowhere_is_started_by_the_word_and_copied_if_passed_over() {
     }
 }
 
-/// As that of a primary that was killed during an exclusive backup does.
+/// For example, the start of a primary that was killed during an exclusive backup.
 #[test]
 fn a_start_that_never_ends_does_not_outlast_the_operators_word() {
     let mut record = MemberRecord::new(cluster(), m("a"));

@@ -1,4 +1,4 @@
-//! Failovers for blocked replication, and damping of early failovers.
+//! Tests of failovers for blocked replication, and of early failover damping.
 
 use quorate_types::Epoch;
 
@@ -14,8 +14,8 @@ use crate::plan::Plan;
 use crate::plan::tests::settled;
 use crate::state::CloseReason;
 
-/// Plans after `ms` in which the primary renews and nobody streams. `blocked` lists the standbys that
-/// cannot connect to it, each with the members that it reaches.
+/// Plans after `ms` during which the primary renews its lease and no standby streams. `blocked`
+/// lists the standbys that cannot connect to it, each with the members that it can reach.
 fn plan_blocked(bench: &Bench, leader: &mut Leader, ms: u64, blocked: &[(&str, &str)]) -> Plan {
     let (state, epoch) = (bench.state(), bench.state().epoch);
     leader.observed.note_state(state, leader.now);
@@ -120,7 +120,8 @@ fn failovers_for_blocked_replication_are_five_minutes_apart() {
 
 #[test]
 fn a_second_short_outage_within_a_minute_causes_no_failover() {
-    // (previous failover, time since, whether the host refuses connections, silence until the close)
+    // (previous failover, time since then, whether the host refuses connections, ms without renewal
+    // until the epoch closes)
     let table = [
         (CloseReason::LeaseLost, 59_999, false, 2_200),
         (CloseReason::LeaseLost, 59_999, true, 750),

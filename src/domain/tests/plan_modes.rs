@@ -1,4 +1,4 @@
-//! The operator's choice of how commits wait for standbys, as the planner follows it.
+//! Tests of the planner under each synchronous replication mode and write quorum.
 
 use quorate_types::{Epoch, Lsn};
 
@@ -14,15 +14,14 @@ use crate::observation::{Condition, Report};
 use crate::state::{CloseReason, ClusterSpec, SynchronousMode, Tags};
 use crate::sync::SyncConfig;
 
-/// A cluster with `list` whose first member is active in epoch 2, made by the planner from the
-/// grant on.
+/// A test cluster whose first member is active in epoch 2, driven by the planner from the grant on.
 pub(crate) struct Play {
     pub(crate) bench: Bench,
     pub(crate) leader: Leader,
     primary: String,
-    /// Position of the primary.
+    /// The primary's LSN.
     at: u64,
-    /// What the primary has confirmed, where it does not get further.
+    /// If set, the configurations that the primary has confirmed and does not advance past.
     stuck_with: Option<Vec<SyncConfig>>,
 }
 
@@ -51,7 +50,7 @@ impl Play {
         play
     }
 
-    /// Grants what the planner proposes, and lets the member promote and be confirmed.
+    /// Applies the planned grant, then records the promotion and activation.
     fn take_over(&mut self) -> Grant {
         let plan = self.leader.plan(&self.bench);
         let Some(Change::Grant(grant)) = plan.proposal else { panic!("{:?}", plan.findings) };
@@ -68,12 +67,12 @@ impl Play {
         plain(&self.bench.state().syncs)
     }
 
-    /// What the primary runs with, as PostgreSQL is told.
+    /// Returns the current value for `synchronous_standby_names`.
     pub(crate) fn setting(&self) -> String {
         self.bench.state().current_sync().unwrap().setting()
     }
 
-    /// Half a second in which these stream, so many bytes behind.
+    /// Simulates half a second in which the given standbys stream, each with its lag in bytes.
     pub(crate) fn step(&mut self, streaming: &[(&str, u64)]) -> Vec<&'static str> {
         self.leader.pass_ms(500);
         let epoch = self.bench.state().epoch.0;
@@ -105,7 +104,7 @@ impl Play {
         }
     }
 
-    /// The primary is gone; these answer, sealed at the primary's position less so many bytes.
+    /// Loses the primary. The given members report as sealed, each with its lag in bytes.
     pub(crate) fn lose_primary(&mut self, sealed_at: &[(&str, u64)]) {
         self.bench.close(CloseReason::LeaseLost, false);
         self.hear_sealed(sealed_at);
@@ -131,14 +130,14 @@ fn strict_never_lowers_the_quorum() {
     assert_eq!(play.setting(), "ANY 2 (\"b\", \"c\")");
     assert!(play.step(&[("b", 0)]).contains(&"sync.write-quorum"));
     assert_eq!(play.bench.state().alarms[&m("a")].len(), 1);
-    // A third one takes the place of the one that is gone.
+    // A third standby replaces the lost one.
     play.bench.ok(register("d", "node-d", None));
     play.steps(3, &[("b", 0), ("d", 0)]);
     assert_eq!(play.setting(), "ANY 2 (\"b\", \"d\")");
     assert!(play.bench.state().alarms.is_empty());
 }
 
-/// Nobody who calls itself a member confirms anything then.
+/// With private names, a client that merely uses a member's name cannot acknowledge commits.
 #[test]
 fn standbys_take_private_names_once_all_nodes_know_them() {
     let both = [("b", 0), ("c", 0)];
@@ -147,7 +146,7 @@ fn standbys_take_private_names_once_all_nodes_know_them() {
     let private = |play: &Play| play.bench.state().current_sync().unwrap().private;
     assert!(!private(&play));
     play.leader.observed.level = Level::SECOND;
-    // One whose agent does not answer would go on under its own name.
+    // A standby whose agent is unreachable would keep streaming under its plain name.
     play.leader.pass_ms(2_500);
     play.leader.renewed(2);
     let syncs = play.bench.state().syncs.clone();
@@ -160,7 +159,8 @@ fn standbys_take_private_names_once_all_nodes_know_them() {
     assert!(play.take_over().sync.private);
 }
 
-/// Whoever is agreed on to confirm commits does not, before the primary runs with that.
+/// A standby added to the configuration acknowledges nothing until the primary applies that
+/// configuration.
 #[test]
 fn commits_wait_by_what_the_primary_runs_with() {
     let mut play = Play::new("a b c", |_| ());
@@ -179,7 +179,7 @@ fn commits_wait_by_what_the_primary_runs_with() {
     assert!(play.bench.state().alarms.is_empty());
 }
 
-/// PostgreSQL calls a connection streaming for a while after it was cut.
+/// PostgreSQL reports a connection as streaming for a while after it was cut.
 #[test]
 fn commits_that_nobody_confirms_are_told_before_the_connections_end() {
     let mut play = Play::new("a b c", |_| ());
@@ -216,7 +216,7 @@ fn of_two_members_one_goes_on_alone_and_only_it_leads_then() {
     assert_eq!(play.setting(), "ANY 1 (\"b\")", "a moment is no reason");
     play.steps(4, &[]);
     assert_eq!(play.setting(), "");
-    // What a acknowledged alone, only a has.
+    // Only `a` has the commits that it acknowledged alone.
     play.lose_primary(&[("b", 0)]);
     let plan = play.leader.plan(&play.bench);
     assert!(rules(&plan).contains(&"takeover.read-quorum"), "{:?}", plan.findings);
@@ -247,7 +247,7 @@ fn a_takeover_asks_for_no_more_than_are_there_down_to_the_floor() {
     play.lose_primary(&[("b", 0), ("c", 0)]);
     let grant = play.take_over();
     assert_eq!((grant.member, grant.sync.setting()), (m("b"), "ANY 1 (\"c\")".to_owned()));
-    // With a floor of two whoever is gone has to come back.
+    // With a minimum of two, the lost member has to return.
     let mut play = Play::new("a b c", |s| (s.write_quorum, s.write_quorum_min) = (2, 2));
     play.steps(3, &[("b", 0), ("c", 0)]);
     play.lose_primary(&[("b", 0), ("c", 0)]);
@@ -256,7 +256,8 @@ fn a_takeover_asks_for_no_more_than_are_there_down_to_the_floor() {
     assert_eq!(grant.sync.setting(), "ANY 2 (\"a\", \"c\")");
 }
 
-/// Whoever is gone for long and counts all the same would be missed by the next takeover.
+/// A long-unreachable member in the configuration would be missing from the next failover's read
+/// quorum.
 #[test]
 fn a_new_primary_waits_for_the_old_one_and_not_for_who_is_gone_for_long() {
     let lost = || {
@@ -269,7 +270,7 @@ fn a_new_primary_waits_for_the_old_one_and_not_for_who_is_gone_for_long() {
     play.lose_primary(&[("c", 0)]);
     let grant = play.take_over();
     assert_eq!((grant.member, grant.sync.setting()), (m("c"), "ANY 1 (\"a\")".to_owned()));
-    // A leader that was elected a moment ago knows of nobody that he is gone for long.
+    // A newly elected leader cannot know that a member has been down for long.
     let mut play = lost();
     play.leader = Leader::new();
     play.lose_primary(&[("c", 0)]);
@@ -291,12 +292,12 @@ fn priority_mode_asks_in_the_order_of_priorities() {
     let all = [("b", 0), ("c", 0), ("d", 0)];
     play.steps(3, &all);
     assert_eq!(play.setting(), "FIRST 1 (\"d\", \"c\", \"b\")");
-    // Another order is another configuration, changed to as every other.
+    // A new order is a new configuration, and goes through the usual joint change.
     play.bench.ok(prefer("b", 7));
     play.steps(2, &all);
     assert_eq!(play.setting(), "FIRST 1 (\"d\", \"b\", \"c\")");
     assert_eq!(play.bench.state().syncs.len(), 1);
-    // Any one of them may have confirmed, not only the first: all are the read quorum.
+    // Any of them may have acknowledged a commit, not only the first, so the read quorum needs all.
     play.lose_primary(&[("d", 0), ("c", 0)]);
     assert!(rules(&play.leader.plan(&play.bench)).contains(&"takeover.read-quorum"));
     play.hear_sealed(&[("b", 0), ("c", 100), ("d", 100)]);
@@ -317,10 +318,10 @@ fn one_that_lags_for_long_stops_counting_until_it_has_caught_up() {
     assert_eq!(play.setting(), "ANY 1 (\"b\")", "near is not near enough");
     play.steps(2, &[("b", 0), ("c", 1 << 17)]);
     assert_eq!(play.setting(), "ANY 1 (\"b\", \"c\")");
-    // Nobody is left out where all lag, or are gone.
+    // No standby is dropped if all lag or are down.
     play.steps(30, &[("b", 5 << 20)]);
     assert_eq!(play.setting(), "ANY 1 (\"b\", \"c\")");
-    // Where the floor is zero, one that lags is still better than none.
+    // With a minimum of zero, a lagging standby is still better than none.
     let mut play = Play::new("a b", |s| s.sync_lag_bytes_max = 1 << 20);
     play.at = 1 << 30;
     play.steps(3, &[("b", 0)]);
@@ -375,7 +376,7 @@ fn tags_take_members_out_of_the_configuration() {
         play.bench.ok(change);
         play.steps(2, &both);
         assert_eq!(play.setting(), "ANY 1 (\"b\")", "{what}");
-        // Who may not count is refused by apply as well.
+        // `apply` also rejects a configuration with an ineligible member.
         let to = SyncConfig {
             seq: play.bench.state().next_sync,
             ..any(play.bench.state().epoch.0, 1, "c")
@@ -386,7 +387,7 @@ fn tags_take_members_out_of_the_configuration() {
             to,
         });
         assert_eq!(refused.rule().name, "sync.valid", "{what}");
-        // It may lead where it may.
+        // It can still be promoted if its tag allows that.
         play.lose_primary(&[("b", 100), ("c", 0)]);
         let leads = matches!(what, "nosync" | "replicatefrom");
         assert_eq!(play.take_over().member, m(if leads { "c" } else { "b" }), "{what}");
@@ -406,12 +407,12 @@ fn asynchronous_takeovers_lose_at_most_what_the_operator_allows() {
     play.at = 50_000;
     play.steps(3, &[("b", 200), ("c", 400)]);
     assert_eq!(play.setting(), "");
-    // Silent: a takeover would succeed, so the epoch is closed.
+    // The primary is unreachable and a failover would succeed, so the epoch is closed.
     play.leader.pass_ms(2_300);
     for (name, behind) in [("b", 200), ("c", 400)] {
         let mut report: Report = standby(name, 2, play.at - behind);
         if let Condition::Standby(view) = &mut report.condition {
-            // It streams no more, so the epoch of its last record is not known.
+            // It no longer streams, so the epoch of its last record is unknown.
             (view.streaming, view.wal_epoch) = (None, Epoch(0));
         }
         play.leader.hears(name, report);
@@ -442,7 +443,7 @@ fn asynchronous_takeovers_are_refused_beyond_that_and_where_nothing_is_known() {
     let plan = play.leader.plan(&play.bench);
     assert_eq!(plan.proposal, None);
     assert_eq!(rules(&plan).last(), Some(&"takeover.max-lag"));
-    // A leader that has never heard of the primary knows what was agreed on.
+    // A leader without reports from the primary uses the LSN in the replicated state.
     let new_leader = |play: &mut Play| {
         play.leader = Leader::new();
         play.leader.plan(&play.bench);
@@ -453,7 +454,7 @@ fn asynchronous_takeovers_are_refused_beyond_that_and_where_nothing_is_known() {
     assert_eq!((epoch, noted), (Epoch(2), Lsn(50_000)));
     new_leader(&mut play);
     assert_eq!(rules(&play.leader.plan(&play.bench)).last(), Some(&"takeover.max-lag"));
-    // Where nothing was, nothing is: what a standby has heard may be long ago.
+    // Without a recorded LSN there is no failover, because a standby's information may be stale.
     play.bench.control.clusters.values_mut().next().unwrap().primary_end = None;
     new_leader(&mut play);
     let mut b = sealed_report(&sealed("b", 3, 2, 48_000));
@@ -464,7 +465,7 @@ fn asynchronous_takeovers_are_refused_beyond_that_and_where_nothing_is_known() {
     let plan = play.leader.plan(&play.bench);
     assert_eq!(plan.proposal, None);
     assert_eq!(rules(&plan).last(), Some(&"takeover.read-quorum"));
-    // `apply` asks again, whatever the proposer believed.
+    // `apply` checks again, whatever the proposer believed.
     play.bench.control.clusters.values_mut().next().unwrap().primary_end =
         Some((Epoch(2), Lsn(50_000)));
     let evidence = vec![sealed("b", 3, 2, 48_000), sealed("c", 3, 2, 46_000)];
@@ -486,7 +487,7 @@ fn a_synchronous_configuration_is_never_given_up_for_the_lag_that_is_allowed() {
         (SynchronousMode::Async, Some(u64::MAX)),
         (SynchronousMode::Async, None),
     ] {
-        // The operator has changed the policy; the configuration in force is still synchronous.
+        // The operator changed the mode, but the configuration in effect is still synchronous.
         let mut bench = play.bench.clone();
         let spec = &mut bench.control.clusters.values_mut().next().unwrap().spec;
         (spec.synchronous, spec.max_lag_bytes) = (mode, max);

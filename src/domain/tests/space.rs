@@ -1,4 +1,4 @@
-//! Members whose disks are full: who is promoted, who is not, and what is said.
+//! Tests of failover and switchover when members' disks are full.
 
 use quorate_types::space::{Disks, Space};
 
@@ -11,7 +11,7 @@ use crate::state::CloseReason;
 
 const MIB: u64 = 1 << 20;
 
-/// The report of a member with so many MiB left, of a hundred GiB.
+/// Sets the report's free space to `free` MiB out of 100 GiB.
 fn with_mib(mut report: Report, free: u64) -> Report {
     let total_bytes = 100 * 1024 * MIB;
     let space = Space { free_bytes: free * MIB, total_bytes, inodes: None };
@@ -23,7 +23,7 @@ fn full(report: Report) -> Report {
     with_mib(report, 10)
 }
 
-/// Active in epoch 2, and the primary has crashed, proven.
+/// Builds a cluster in epoch 2 whose primary has provably crashed.
 fn crashed(list: &str, w: u32, disk_is_full: bool) -> (Bench, Leader) {
     let (mut bench, mut leader) = settled(list, w);
     let first = list.split_whitespace().next().unwrap();
@@ -48,7 +48,7 @@ fn awaits_space(plan: &Plan, who: &str) {
 
 #[test]
 fn a_full_member_is_passed_over_where_the_others_suffice() {
-    // Under ANY 2 (b c) each of both holds everything.
+    // With `ANY 2 (b c)`, each standby has every acknowledged commit.
     let (bench, mut leader) = crashed("a b c", 2, true);
     leader.hears("b", full(sealed_report(&sealed("b", 3, 2, 900))));
     leader.hears("c", sealed_report(&sealed("c", 3, 2, 500)));
@@ -61,12 +61,12 @@ fn a_full_member_is_passed_over_where_the_others_suffice() {
 
 #[test]
 fn the_quorum_is_computed_anew_without_a_full_member() {
-    // Under ANY 1 (b c) both are needed: what only b has must not be lost.
+    // With `ANY 1 (b c)`, both are needed: commits that only b has must not be lost.
     let (mut bench, mut leader) = crashed("a b c", 1, true);
     leader.hears("b", full(sealed_report(&sealed("b", 3, 2, 900))));
     leader.hears("c", sealed_report(&sealed("c", 3, 2, 500)));
     awaits_space(&leader.plan(&bench), "a b");
-    // A bit of room is enough.
+    // A little free space is enough.
     leader.hears("b", with_mib(sealed_report(&sealed("b", 3, 2, 900)), 65));
     let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else { panic!("no grant") };
     assert_eq!(grant.member, m("b"));
@@ -77,7 +77,7 @@ fn the_quorum_is_computed_anew_without_a_full_member() {
 fn what_is_missing_otherwise_is_said_where_room_would_not_help() {
     let (bench, mut leader) = crashed("a b c", 1, false);
     leader.hears("b", full(sealed_report(&sealed("b", 3, 2, 900))));
-    // Neither a nor c answers: room on b alone changes nothing.
+    // Neither a nor c reports, so free space on b would not help.
     leader.observed.members.remove(&m("a"));
     leader.observed.members.remove(&m("c"));
     assert_eq!(rules(&leader.plan(&bench)).last(), Some(&"takeover.read-quorum"));
@@ -88,10 +88,10 @@ fn a_full_old_primary_that_is_needed_is_waited_for() {
     let (mut bench, mut leader) = crashed("a b c", 1, true);
     leader.observed.members.remove(&m("c"));
     leader.hears("b", sealed_report(&sealed("b", 3, 2, 400)));
-    // PostgreSQL does not even start there.
+    // PostgreSQL does not even start on the full disk.
     leader.hears("a", full(ended("a", 2, true)));
     awaits_space(&leader.plan(&bench), "a");
-    // It starts, and is as full as before.
+    // PostgreSQL starts, but the disk is still full.
     leader.hears("a", full(sealed_report(&holder("a", 3, 2, 500, 2))));
     awaits_space(&leader.plan(&bench), "a");
     leader.hears("a", with_mib(sealed_report(&holder("a", 3, 2, 500, 2)), 2_000));
@@ -135,7 +135,7 @@ fn a_silent_primary_keeps_its_epoch_where_nobody_has_room() {
     let plan = leader.plan(&bench);
     assert!(rules(&plan).contains(&"takeover.lease-lost"));
     awaits_space(&plan, "b c");
-    // Unknown is not full.
+    // Unknown disk space is not treated as full.
     leader.hears("b", standby("b", 2, 500)).hears("c", with_mib(standby("c", 2, 500), 70));
     let close = leader.plan(&bench).proposal;
     assert!(matches!(close, Some(Change::Close { reason: CloseReason::LeaseLost, .. })));

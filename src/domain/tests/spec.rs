@@ -1,5 +1,5 @@
-//! Changes of a specification: the compare-and-set, what never changes, the roll-back, and how the
-//! planner follows another way of waiting for standbys.
+//! Tests of spec changes: compare-and-set, immutable options, rollback, and changes of the
+//! synchronous mode.
 
 use super::plan_modes::Play;
 use crate::command::{Change, Rejection};
@@ -41,7 +41,7 @@ fn a_change_is_made_for_the_revision_in_force() {
         panic!("{last:?}")
     };
     assert_eq!((by.as_str(), changes[0].key.as_str()), ("test", "parameters.work_mem"));
-    // The same again is no change.
+    // An identical spec is not a change.
     let same = update(&bench, |_| {});
     assert_eq!(bench.run(same), crate::Reply::Nothing);
 }
@@ -102,12 +102,12 @@ fn a_refused_revision_is_rolled_back_in_what_postgresql_reads() {
     assert_eq!(state.spec.write_quorum, 2, "what the control plane follows stays");
     let kind = &state.history.back().unwrap().kind;
     assert!(matches!(kind, EventKind::SpecRolledBack { refused: 4, to: 2, revision: 5, .. }));
-    // What is said of the older revision is settled, and a late proposal is refused.
+    // A rejection of the older revision is ignored, and a late proposal is refused.
     leader.hears("a", refusing.clone());
     let plan = leader.plan(&bench);
     assert!(!matches!(plan.proposal, Some(Change::RollBackSpec { .. })));
     assert_eq!(bench.refused(change.clone()).rule().name, "spec.current");
-    // A roll-back is never rolled back.
+    // A rollback is never rolled back.
     refusing.settings.refused = Some(RefusedSpec { revision: 5, last_good: 3, ..refused.clone() });
     leader.hears("a", refusing.clone());
     let plan = leader.plan(&bench);
@@ -116,7 +116,7 @@ fn a_refused_revision_is_rolled_back_in_what_postgresql_reads() {
     let Change::RollBackSpec { member, setting, why, .. } = change else { panic!() };
     let again = Change::RollBackSpec { expect_revision: 5, to: 3, member, setting, why };
     assert_eq!(bench.refused(again).rule().name, "spec.valid");
-    // One that is not kept is not gone back to.
+    // There is no rollback to a revision that is not retained.
     set(&mut bench, "work_mem", "9MB");
     refusing.settings.refused = Some(RefusedSpec { revision: 6, last_good: 0, ..refused });
     leader.hears("a", refusing);
@@ -160,13 +160,13 @@ fn one_standby_does_not_take_the_cluster_back_and_two_of_three_do() {
     assert!(to_newest, "{:?}", plan.proposal);
 }
 
-// ---- how commits wait ----
+// Synchronous mode changes
 
 const ALL: &[(&str, u64)] = &[("b", 0), ("c", 0)];
 
 impl Play {
-    /// Changes the specification, and follows it until nothing is changing any more. Both
-    /// configurations are in force at least once on the way.
+    /// Changes the spec and plans until the cluster is stable. Asserts that both synchronous
+    /// configurations were in effect at some point.
     fn change_to(&mut self, change: impl FnOnce(&mut ClusterSpec)) {
         let update = update(&self.bench, change);
         self.bench.ok(update);
@@ -223,8 +223,8 @@ fn asynchronous_commits_become_synchronous_and_back() {
 
 #[test]
 fn what_was_promised_by_an_older_specification_is_kept() {
-    // Asynchronous, with loss allowed: but the configuration in force is still synchronous, so only
-    // its read quorum is a proof.
+    // The spec is now asynchronous and allows loss, but the configuration in effect is still
+    // synchronous, so its read quorum is required.
     let mut play = settled(|s| s.write_quorum = 1);
     let change = update(&play.bench, |s| {
         (s.synchronous, s.write_quorum, s.write_quorum_min) = (SynchronousMode::Async, 0, 0);

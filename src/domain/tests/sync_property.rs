@@ -1,6 +1,6 @@
-//! Properties of synchronous configurations: coverage against a definition by brute force, every
-//! grant and every change through `apply` against a history that forgets nothing, and `apply`
-//! itself under arbitrary commands.
+//! Property tests of synchronous configurations. They check coverage against a brute-force
+//! definition, grants and changes against the full history of configurations, and `apply` under
+//! arbitrary commands.
 
 use std::collections::BTreeSet;
 
@@ -20,10 +20,10 @@ use crate::observation::{Sealed, Sequence};
 use crate::state::{CloseReason, Outcome, Phase, SynchronousMode, Tags};
 use crate::sync::{SyncConfig, to_cover, uncovered, unsilenced};
 
-/// The names of all members, in their order.
+/// Member names, in bit mask order.
 pub const NAMES: [&str; 7] = ["a", "b", "c", "d", "e", "f", "g"];
 
-/// `n` cases; `QUORATE_PROPTEST_CASES` multiplies them.
+/// Configures `n` test cases, multiplied by `QUORATE_PROPTEST_CASES`.
 pub fn cases(n: u32) -> ProptestConfig {
     let text = std::env::var("QUORATE_PROPTEST_CASES").ok();
     let times = text.and_then(|t| t.parse::<u32>().ok()).unwrap_or(1).max(1);
@@ -34,25 +34,24 @@ pub fn cases(n: u32) -> ProptestConfig {
     }
 }
 
-/// The members whose bits are set.
+/// Returns the members whose bits are set.
 pub fn subset(bits: u8) -> BTreeSet<MemberName> {
     let chosen = NAMES.iter().enumerate().filter(|(i, _)| bits & (1 << i) != 0);
     chosen.map(|(_, name)| m(name)).collect()
 }
 
-/// The bit of a member.
 pub fn bit(member: &MemberName) -> u8 {
     let index = NAMES.iter().position(|name| *name == member.as_str());
     index.map_or(0, |i| 1 << i)
 }
 
-/// The bits of members.
+/// Returns the bit mask of a set of members.
 pub fn bits<'a>(members: impl IntoIterator<Item = &'a MemberName>) -> u8 {
     members.into_iter().fold(0, |sum, member| sum | bit(member))
 }
 
-/// A configuration that makes sense, as near to what is asked as possible. About half of them are
-/// `FIRST`, which is to make no difference to what has to be covered.
+/// Builds the valid configuration closest to the arguments. About half of the results use `FIRST`,
+/// which must not affect coverage.
 pub fn config(epoch: u64, w: u32, members: BTreeSet<MemberName>) -> SyncConfig {
     let w = w.min(members.len() as u32);
     let members = if w == 0 { BTreeSet::new() } else { members };
@@ -63,8 +62,9 @@ pub fn config(epoch: u64, w: u32, members: BTreeSet<MemberName>) -> SyncConfig {
     made
 }
 
-/// Whether the evidence holds every commit that was acknowledged in `epoch` by some W of N, told
-/// from the meaning alone: every set of W members is met, or somebody surely has all.
+/// Checks from first principles whether the evidence contains every commit that `w` of `n`
+/// acknowledged in `epoch`: either it intersects every set of `w` members, or one member is known
+/// to have all commits.
 fn holds_all(epoch: Epoch, w: u32, n: u8, evidence: &[Sealed]) -> bool {
     let read = bits(evidence.iter().map(|s| &s.member));
     let witness = |s: &Sealed| s.wal_epoch > epoch || (s.held.0 != 0 && s.held >= epoch);
@@ -72,8 +72,8 @@ fn holds_all(epoch: Epoch, w: u32, n: u8, evidence: &[Sealed]) -> bool {
     evidence.iter().any(witness) || write_sets.map(|set| set & read).all(|met| met != 0)
 }
 
-/// Whether the evidence holds all, whatever mixture of the configurations of an epoch the
-/// walsenders of its primary had.
+/// Checks whether the evidence contains all acknowledged commits, for every mixture of an epoch's
+/// configurations that the primary's walsenders could have used.
 pub fn covered_by_brute_force(in_force: &[SyncConfig], evidence: &[Sealed]) -> bool {
     let epochs: BTreeSet<Epoch> = in_force.iter().map(|c| c.epoch).collect();
     epochs.into_iter().all(|epoch| {
@@ -82,7 +82,7 @@ pub fn covered_by_brute_force(in_force: &[SyncConfig], evidence: &[Sealed]) -> b
     })
 }
 
-/// (least W, union of N) of every set of configurations.
+/// Returns (minimum W, union of N) for every non-empty subset of the configurations.
 fn mixtures(configs: &[&SyncConfig]) -> Vec<(u32, u8)> {
     let sets = 1..1u32 << configs.len();
     let mixture = |set: u32| {
@@ -97,7 +97,7 @@ fn covered(in_force: &[SyncConfig], evidence: &[Sealed]) -> bool {
     uncovered(in_force, &evidence.iter().collect::<Vec<_>>()).is_empty()
 }
 
-/// Sealed members whose WAL ends in `wal_epoch`, and that never were primary.
+/// Builds sealed members that were never primary and whose WAL ends in `wal_epoch`.
 fn plain(bits: u8, wal_epoch: u64) -> Vec<Sealed> {
     subset(bits).iter().map(|x| sealed(x.as_str(), 99, wal_epoch, 100)).collect()
 }
@@ -106,7 +106,8 @@ fn any_config(epoch: impl Strategy<Value = u64>) -> impl Strategy<Value = SyncCo
     (epoch, 0u32..=4, 0u8..128).prop_map(|(epoch, w, n)| config(epoch, w, subset(n)))
 }
 
-/// Evidence about some of the members; few were primary, and few have WAL of a late epoch.
+/// Generates evidence for a subset of the members. Few are former primaries, and few have WAL of a
+/// recent epoch.
 fn any_evidence() -> impl Strategy<Value = Vec<Sealed>> {
     let one = (
         any::<bool>(),
@@ -122,8 +123,8 @@ fn any_evidence() -> impl Strategy<Value = Vec<Sealed>> {
 proptest! {
     #![proptest_config(cases(256))]
 
-    /// Where nobody is left to speak, no W standbys without a sealed one exist in any mixture, and
-    /// the read quorum stands.
+    /// `unsilenced` is empty exactly when no mixture has W unsealed standbys that could acknowledge
+    /// a commit. The read quorum then holds too.
     #[test]
     fn silence_is_what_brute_force_says(
         in_force in vec(any_config(3u64..6), 1..5), evidence in any_evidence(),
@@ -142,7 +143,7 @@ proptest! {
         prop_assert!(speaks || covered(&in_force, &evidence));
     }
 
-    /// `to_cover` and `uncovered` say what the meaning of an acknowledged commit says.
+    /// `to_cover` and `uncovered` agree with the definition of an acknowledged commit.
     #[test]
     fn coverage_is_what_brute_force_says(
         in_force in vec(any_config(3u64..6), 1..5), evidence in any_evidence(),
@@ -161,7 +162,7 @@ proptest! {
             let n = bits(&found.config.members);
             prop_assert_eq!(bits(&found.missing), n & !read);
             prop_assert_eq!(found.have, (n & read).count_ones() as usize);
-            // The least number of which any choice will do.
+            // `need` is the smallest count for which any choice of members is enough.
             let enough = |k: u32| (0..128u8).filter(|r| r & !n == 0 && r.count_ones() == k)
                 .all(|r| holds_all(found.config.epoch, found.config.w, n, &plain(r, 1)));
             let need = (1..=n.count_ones()).find(|k| enough(*k)).map(|k| k as usize);
@@ -169,8 +170,8 @@ proptest! {
         }
     }
 
-    /// Whoever covers the newer one covers what it implies; and where it does not imply, some set
-    /// of members shows why, so the list of those in force is as short as it can be.
+    /// Evidence that covers the newer configuration also covers those it implies. Where there is no
+    /// implication, a counterexample exists, so the list of configurations in force is minimal.
     #[test]
     fn implied_is_what_brute_force_says(
         older in any_config(3u64..6), newer in any_config(3u64..6),
@@ -191,16 +192,16 @@ proptest! {
                 held && record
             })
         });
-        // One that nobody but a holder covers says nothing of standbys: where it is waived, the
-        // older one must still be there.
+        // An asynchronous configuration is covered only by the former primary and says nothing
+        // about standbys. If it is waived, the older configuration must still be in force.
         let hidden = older.w > 0 && newer.w == 0;
         let wanted = always && newer.epoch > older.epoch && !hidden;
         prop_assert_eq!(older.implied_by(&newer), wanted);
     }
 }
 
-/// One leadership: to whom it is granted, with what, what it is changed to, and whether it became
-/// active before it ended.
+/// One generated tenure: the grantee, its first synchronous configuration, later changes, and
+/// whether it became active before it ended.
 #[derive(Debug, Clone)]
 struct Leadership {
     to: usize,
@@ -224,7 +225,7 @@ fn leadership() -> impl Strategy<Value = Leadership> {
     )
 }
 
-/// A change to a configuration of the epoch as near to (w, n) as is valid.
+/// Builds a change to the valid configuration of the current epoch that is closest to (`w`, `n`).
 fn begin(bench: &Bench, w: u32, n: u8) -> Change {
     let state = bench.state();
     let primary = state.tenure.as_ref().map_or(0, |t| bit(&t.member));
@@ -241,7 +242,8 @@ fn finish(bench: &Bench) -> Change {
     Change::FinishSyncChange { expect_epoch: state.epoch, expect_syncs: state.syncs.clone() }
 }
 
-/// Whoever covers what is in force covers all that ever was and that no barrier ended.
+/// Asserts that evidence covering the configurations in force also covers every past configuration
+/// that no barrier has ended.
 fn nothing_is_forgotten(bench: &Bench, ghost: &[SyncConfig], trace: &[String]) {
     let in_force = &bench.state().syncs;
     let last = bench.state().epoch.0;
@@ -266,9 +268,9 @@ fn nothing_is_forgotten(bench: &Bench, ghost: &[SyncConfig], trace: &[String]) {
 proptest! {
     #![proptest_config(cases(48))]
 
-    /// However many promotions fail in a row, and whatever their configurations were, a grant
-    /// drops only what is covered all the same. Only a barrier (activation, or the end of a
-    /// change) ends a configuration.
+    /// A grant drops only configurations that remain covered, however many promotions fail in a row
+    /// and whatever their configurations were. Only a barrier (activation, or the end of a change)
+    /// ends a configuration.
     #[test]
     fn a_grant_drops_only_what_is_implied(
         w in 1u32..=4, leaderships in vec(leadership(), 1..6),
@@ -308,9 +310,8 @@ proptest! {
         }
     }
 
-    /// While configurations change, a walsender may have any of those since the last barrier, and
-    /// the server any mixture of them. An adversary who picks W members outside a read quorum
-    /// that is accepted never finds enough.
+    /// During a change, a walsender may use any configuration since the last barrier, and the
+    /// server any mixture of them. There are never W members outside an accepted read quorum.
     #[test]
     fn read_quorums_meet_whatever_a_walsender_has(
         list in 2usize..=7, w in 1u32..=4, steps in vec((0u8..4, 0u32..=4, 0u8..128), 1..8),
@@ -343,8 +344,8 @@ proptest! {
     }
 }
 
-/// A command of any kind. Where `right` says so, what it expects is what the state says; else it
-/// is anything.
+/// A random command. The `right` flags select which of its expected values match the current state.
+/// The others are arbitrary.
 #[derive(Debug, Clone)]
 struct Garbage {
     kind: u8,
@@ -515,8 +516,8 @@ impl Garbage {
     }
 }
 
-/// What a command expects of the state: the epoch, the configurations in force, and the guard of
-/// the holder.
+/// Returns the preconditions of a command: the epoch, the configurations in force, and the lease
+/// holder's guard.
 fn asked(change: &Change) -> (Option<Epoch>, Option<&[SyncConfig]>, Option<&GuardId>) {
     match change {
         Change::Close { expect_epoch, .. }
@@ -541,8 +542,8 @@ fn asked(change: &Change) -> (Option<Epoch>, Option<&[SyncConfig]>, Option<&Guar
 proptest! {
     #![proptest_config(cases(160))]
 
-    /// Any command on any state gets a reply; one that is not applied leaves the state as it was,
-    /// byte for byte; and the invariants hold after each. `Bench::run` checks all three.
+    /// Every command gets a reply in every state, a rejected command leaves the state unchanged
+    /// byte for byte, and the invariants hold afterward. `Bench::run` checks all three.
     #[test]
     fn apply_is_total_and_atomic(
         start in 0u8..4, w in 0u32..=4, commands in vec(garbage(), 1..40),
@@ -561,7 +562,7 @@ proptest! {
                 continue;
             }
             let Some(before) = before else { continue };
-            // Applied is only what was decided on the state as it is.
+            // A command is applied only if its preconditions match the current state.
             let (epoch, syncs, holder) = asked(&change);
             prop_assert!(epoch.is_none_or(|e| e == before.epoch), "{change:?}");
             prop_assert!(syncs.is_none_or(|s| s == before.syncs), "{change:?}");

@@ -1,5 +1,5 @@
-//! Members whose agents are of an older version than the features in use, and a promoted member that
-//! never gets through its barrier for such a reason.
+//! Tests of members whose agents are older than the active feature level, and of a promoted member
+//! that never passes its barrier for such a reason.
 
 use quorate_types::Epoch;
 
@@ -15,12 +15,12 @@ use crate::plan::{OperationProblem, PROMOTION_DEADLINE, failover_check, switchov
 use crate::state::CloseReason;
 use crate::sync::SyncConfig;
 
-/// The same report by an agent of before the features in use.
+/// Converts a report into one from an agent that predates the active feature level.
 fn old(report: Report) -> Report {
     Report { about: About::default(), ..report }
 }
 
-/// Active in epoch 2 under `a`, with the features of the second level in use.
+/// Builds a cluster that is active in epoch 2 with primary `a`, at the second feature level.
 fn raised(list: &str, w: u32) -> (Bench, Leader) {
     let (bench, mut leader) = settled(list, w);
     leader.observed.level = Level::SECOND;
@@ -43,7 +43,7 @@ fn it_confirms_no_commit() {
         other => panic!("{other:?}"),
     }
     assert!(rules(&plan).contains(&"member.version"), "{:?}", plan.findings);
-    // Nor does it come back for as long as it is so.
+    // The member is not added back while it is outdated.
     let (mut bench, change) = (bench, plan.proposal.unwrap());
     bench.ok(change);
     let syncs = bench.state().syncs.clone();
@@ -84,7 +84,7 @@ fn it_is_granted_nothing_and_proves_nothing() {
     assert_eq!(grant.member, m("a"));
     assert!(grant.evidence.iter().all(|s| s.member != m("b")));
     assert_eq!(grant.sync.members, names("c"));
-    // Once a newer version is installed there it is a member like any other.
+    // After an upgrade, the member is eligible again.
     leader.hears("b", sealed_report(&sealed("b", 3, 2, 901)));
     let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else { panic!("no grant") };
     assert_eq!(grant.member, m("b"));
@@ -137,7 +137,7 @@ fn a_promoted_member_that_is_never_confirmed_though_all_stream_gives_way() {
     let all = bench.state().syncs.clone();
     assert!(!wait(&mut leader, Some(&all), "c"), "it is through");
     assert!(wait(&mut leader, None, "c"));
-    // Where nobody else could lead it is waited for.
+    // If no other member can be promoted, the leader keeps waiting.
     leader.hears("a", ended("a", 2, true)).hears("c", ended("c", 2, true));
     assert!(!gives_up(leader.plan(&bench).proposal));
     assert_eq!(bench.state().epoch, Epoch(3));

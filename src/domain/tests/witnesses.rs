@@ -1,4 +1,5 @@
-//! The leader compares what the primary reports of a standby with the standby's own report.
+//! Tests of how the leader compares the primary's report about a standby with the standby's own
+//! report.
 
 use quorate_types::{Epoch, Lsn};
 
@@ -34,7 +35,8 @@ fn started() -> (Bench, Leader) {
     (bench, leader)
 }
 
-/// The primary is gone after `b` was reported at `acknowledged`, and `b` is sealed at `lsn`.
+/// Builds a cluster whose primary failed after reporting `b` at `acknowledged`, with `b` sealed at
+/// `lsn`.
 fn failed(acknowledged: u64, lsn: u64) -> (Bench, Leader) {
     let (mut bench, mut leader) = started();
     acknowledge(&bench, &mut leader, acknowledged);
@@ -93,7 +95,8 @@ fn disconnected(lsn: u64) -> Report {
     report
 }
 
-/// Fifteen seconds of reports. The arguments give `b`'s own report and its LSN on the primary for each second.
+/// Feeds fifteen seconds of reports. For each second, the arguments give `b`'s own report and its
+/// LSN as seen by the primary.
 fn compare(own: impl Fn(u64) -> Report, acknowledged: impl Fn(u64) -> u64) -> (Bench, Leader) {
     let (bench, mut leader) = started();
     for second in 0..15 {

@@ -13,12 +13,13 @@ fn refusal(why: &str) -> Verdict {
     Verdict { setting: String::new(), why: why.to_owned() }
 }
 
-/// This part is kept as good.
+/// Creates a validator with these known-good settings.
 fn with_good(good: Option<Good>) -> SettingsTrial {
     SettingsTrial { kept: Some(Kept { good, ..Kept::default() }), ..SettingsTrial::default() }
 }
 
-/// Two parts are kept: `first` has started once, `second` a reload has taken since.
+/// Creates a validator in which `first` has started once and `second` was accepted by a later
+/// reload.
 fn two_kept(first: &ServerSettings, second: &ServerSettings) -> SettingsTrial {
     let kept = Kept { good: good(4, second), started: good(3, first), ..Kept::default() };
     SettingsTrial { kept: Some(kept), ..SettingsTrial::default() }
@@ -46,7 +47,8 @@ fn the_file_of_the_released_version_is_read() {
 #[test]
 fn the_part_for_the_files_is_chosen() {
     let (wanted, worked, lies) = (part("3MB"), part("1MB"), part("2MB"));
-    // What became of judging it, what worked before, what the files have, and what they are to have.
+    // Name, validation result, whether earlier settings worked, whether files are installed,
+    // expected choice.
     type Case<'a> =
         (&'a str, Result<Option<&'a str>, &'a str>, bool, bool, Option<&'a ServerSettings>);
     let cases: [Case<'_>; 10] = [
@@ -106,7 +108,7 @@ fn what_only_a_reload_took_gives_way_to_what_started() {
     died(&mut trial, &second);
     assert!(trial.verdict(&second).is_some());
     assert_eq!(trial.way_back(&second).unwrap().revision, 3);
-    // It answers with that: what died is refused, and is no good part any more.
+    // The fallback starts, so the failed settings are rejected and are no longer known-good.
     trial.begin(first.clone());
     assert!(trial.settle(&first));
     assert!(trial.is_refused(&second));
@@ -162,7 +164,7 @@ fn what_the_server_says_of_a_part_counts_where_it_is_new() {
     let (fine, new) = (part("1MB"), part("2MB"));
     let error = |text: &str| FileError { setting: "ssl".to_owned(), error: text.to_owned() };
     let locked = || Some(refusal("no session"));
-    // What it said before, what it says now, whether it lets nobody in, and why the part is taken back.
+    // Earlier errors, current errors, lockout, expected reason for the rollback.
     type Case<'a> = (&'a [FileError], Vec<FileError>, Option<Verdict>, Option<&'a str>);
     let cases: [Case<'_>; 4] = [
         (&[], vec![], None, None),
@@ -191,7 +193,8 @@ fn a_part_is_kept_as_good_once_nothing_waits() {
     let (old, new) = (part("1MB"), part("2MB"));
     let mut trial = with_good(good(1, &old));
     let wanted = good(2, &new).unwrap();
-    // What runs, whether anything waits; the revision that is reported, and whether it is news.
+    // Running settings, whether nothing is pending, expected revision, whether they are saved as
+    // new.
     for (running, settled, revision, news) in
         [(&old, true, 1, false), (&new, false, 2, false), (&new, true, 2, true)]
     {

@@ -1,4 +1,4 @@
-//! Every message survives the wire, and no bytes make a reader panic.
+//! Round-trip and malformed-input tests for the guard protocol.
 
 use super::*;
 
@@ -130,7 +130,7 @@ fn no_single_wrong_byte_panics_a_reader() {
     assert_eq!(Request::decode(&unknown), Err(DecodeError::Unsupported(3)));
     unknown[1] = 2;
     assert_eq!(Request::decode(&unknown), Err(DecodeError::Unsupported(3)));
-    // A NUL inside a text would end an argument early.
+    // An embedded NUL would truncate the argument.
     let mut nul = Vec::new();
     Request::Start(Box::new(StartSpec { argv: vec!["a\0b".into()], ..spec() })).encode(3, &mut nul);
     assert_eq!(Request::decode(&nul), Err(DecodeError::Payload(3)));

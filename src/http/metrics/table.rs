@@ -1,19 +1,20 @@
-//! The table of all metrics: what Prometheus is told of each, and the page of the manual.
+//! Definitions of all Prometheus metrics, from which the table in the docs is also generated.
 //!
-//! Names of `patroni_` are Patroni's, with their meaning, so that dashboards and rules go on working. Ours
-//! follow Prometheus' conventions: base units as the end of the name, `_total` on counters.
+//! The `patroni_*` metrics keep Patroni's names and meanings, so that existing dashboards and alert
+//! rules still work. Quorate's own follow Prometheus conventions: a base unit suffix, and `_total`
+//! on counters.
 
-/// What becomes of a value.
+/// A Prometheus metric type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// It goes up and down.
+    /// A value that can go up and down.
     Gauge,
-    /// It grows, but for a restart.
+    /// A value that only increases, except on a restart.
     Counter,
 }
 
 impl Kind {
-    /// The word for it.
+    /// Returns the name used in `# TYPE` lines.
     pub fn word(self) -> &'static str {
         match self {
             Self::Gauge => "gauge",
@@ -22,16 +23,14 @@ impl Kind {
     }
 }
 
-/// One metric.
+/// Definition of one metric.
 #[derive(Debug, Clone, Copy)]
 pub struct Metric {
-    /// Its name.
     pub name: &'static str,
-    /// What becomes of it.
     pub kind: Kind,
-    /// Its labels, with blanks between.
+    /// Label names, separated by spaces.
     pub labels: &'static str,
-    /// What it says.
+    /// Text of the `# HELP` line.
     pub help: &'static str,
 }
 
@@ -43,15 +42,14 @@ const fn counter(name: &'static str, labels: &'static str, help: &'static str) -
     Metric { name, kind: Kind::Counter, labels, help }
 }
 
-/// Labels of Patroni: the cluster and the member.
+/// Patroni's labels for the cluster and the member.
 const P: &str = "scope name";
-/// Ours.
 const M: &str = "cluster member";
 const C: &str = "cluster";
 const X: &str = "cluster proxy";
 const U: &str = "cluster proxy user database";
 
-/// All metrics, in the order in which they are told.
+/// All metrics, in export order.
 pub const TABLE: &[Metric] = &[
     gauge("patroni_version", P, "Version of Patroni whose interface this is, as a number."),
     gauge("patroni_postgres_running", P, "1 if PostgreSQL runs and answers."),
@@ -277,12 +275,12 @@ pub const TABLE: &[Metric] = &[
     ),
 ];
 
-/// The metric of that name.
+/// Looks up a metric by name.
 pub(super) fn metric(name: &str) -> Option<&'static Metric> {
     TABLE.iter().find(|metric| metric.name == name)
 }
 
-/// The table as it stands in the manual.
+/// Renders the Markdown table of metrics for the docs.
 pub fn page() -> String {
     let row = |m: &Metric| {
         let labels: Vec<_> = m.labels.split_whitespace().map(|l| format!("`{l}`")).collect();

@@ -1,4 +1,4 @@
-//! Counting what happened, where only the latest of it is remembered.
+//! Derives failover counters from the bounded event history of each cluster.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -10,19 +10,20 @@ use quorate_types::ClusterName;
 
 type Counts = BTreeMap<(ClusterName, &'static str), u64>;
 
-/// How many leaderships of each cluster ended, by why, since the first look. A history keeps hundreds of
-/// events, so nothing is missed between two looks that are minutes apart.
+/// Counts closed epochs by cluster and reason, starting at the first call. A history keeps hundreds
+/// of events, so scrapes that are minutes apart miss nothing.
 #[derive(Debug, Default)]
 pub struct Tally(Mutex<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// The number of the next event of each cluster that was not counted; `None` before the first look.
+    /// ID of each cluster's next uncounted event. `None` before the first call.
     next: Option<BTreeMap<ClusterName, u64>>,
     counts: Counts,
 }
 
-/// Why a leadership can end. Each is told from the beginning: a count that begins with 1 shows no increase.
+/// Reasons for closing an epoch. Each counter is exported from 0, because Prometheus sees no
+/// increase in a series that starts at 1.
 const REASONS: [CloseReason; 7] = [
     CloseReason::Crashed,
     CloseReason::GivenUp,
@@ -47,7 +48,7 @@ fn word(reason: CloseReason) -> &'static str {
 }
 
 impl Tally {
-    /// Counts what is new, and says how much there was of each.
+    /// Counts new events and returns the totals.
     pub(crate) fn count(&self, agreed: &ControlState) -> Counts {
         let mut inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let Inner { next, counts } = &mut *inner;
@@ -59,7 +60,7 @@ impl Tally {
             for reason in REASONS {
                 counts.entry((name.clone(), word(reason))).or_default();
             }
-            // What was there at the first look happened in another life of the daemon.
+            // Events present at the first call predate this run of the daemon.
             let from = next.entry(name.clone()).or_insert(if first { state.next_event } else { 0 });
             for event in state.history.iter().filter(|event| event.id >= *from) {
                 if let EventKind::EpochClosed { reason, .. } = &event.kind {

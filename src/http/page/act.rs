@@ -1,51 +1,46 @@
-//! What a person wants to be done, as the page says it.
+//! Parses the actions that an operator can request in the web UI.
 
 use serde_json::Value;
 
 use super::Refusal;
 
-/// Longest time that a pause may be asked for, in minutes: a week.
+/// Maximum duration of a pause, in minutes (one week).
 const PAUSE_MINUTES_MAX: u64 = 7 * 24 * 60;
 
-/// What is to be done.
+/// The operation that an action requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Deed {
-    /// Hand the primary's role over.
+    /// Switch over to another member.
     Switchover {
-        /// To whom; empty for the best.
+        /// The target. Empty selects the best candidate.
         member: String,
     },
     /// Restart a standby.
-    Restart {
-        /// Which.
-        member: String,
-    },
-    /// Have nothing happen by itself.
+    Restart { member: String },
+    /// Pause automatic operations.
     Pause {
-        /// For how long, in minutes; 0 for until it is ended.
+        /// Duration in minutes. 0 pauses until resumed.
         minutes: u64,
     },
-    /// End that.
+    /// End a pause.
     Resume,
 }
 
-/// What somebody wants who looks at the page.
+/// An action requested in the web UI.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Act {
-    /// What.
     pub deed: Deed,
-    /// Of which cluster.
     pub cluster: String,
-    /// The epoch that the page shows: refused where it has moved on.
+    /// The epoch shown in the UI. The action is rejected if the epoch has changed.
     pub epoch: u64,
-    /// Only check it.
+    /// Validate the action without performing it.
     pub dry_run: bool,
-    /// A name for it, by which it is done once though it may be asked for again.
+    /// Idempotency key, so that a retried action is performed only once.
     pub id: String,
 }
 
 impl Act {
-    /// Reads it.
+    /// Parses a JSON request body.
     pub(super) fn read(bytes: &[u8]) -> Result<Self, Refusal> {
         let bad = |why: String| {
             let form = r#"{"act":"switchover","cluster":"main","member":"b","epoch":3,"dry_run":true,"id":"1"}"#;

@@ -1,4 +1,4 @@
-//! Who may read the page, and who may act by it.
+//! Authentication and origin checks for web UI requests.
 
 use std::net::IpAddr;
 
@@ -8,7 +8,7 @@ use super::{Desk, Refusal};
 use crate::answer::Port;
 use crate::request::{Asked, Caller, host_of};
 
-/// Judges one request.
+/// Authorizes one web UI request.
 pub(super) struct Door<'a> {
     pub(super) asked: &'a Asked<'a>,
     pub(super) desk: &'a dyn Desk,
@@ -16,14 +16,15 @@ pub(super) struct Door<'a> {
     pub(super) caller: Caller,
 }
 
-/// Whether nobody on the way can read along.
+/// Checks whether the connection is safe from eavesdropping: encrypted, or from this machine.
 pub(super) fn is_private(desk: &dyn Desk, caller: Caller) -> bool {
     let here = |address: IpAddr| address.is_loopback() || desk.is_here(address);
     caller.encrypted || caller.address.is_some_and(|address| here(address.ip().to_canonical()))
 }
 
 impl Door<'_> {
-    /// The page of another node that asks, where it does: it goes on here when its own node has died.
+    /// Returns the request's origin if it is the web UI of another node. A UI reconnects to other
+    /// nodes when its own node fails.
     pub(super) fn origin(&self) -> Option<String> {
         let origin = self.asked.origin?;
         let (scheme, authority) = origin.split_once("://")?;
@@ -34,9 +35,9 @@ impl Door<'_> {
         known.then(|| origin.to_owned())
     }
 
-    /// The caller asks for this node by a name that it has, and is no page of another site.
+    /// Checks that the request uses a known host name and does not come from another site.
     pub(super) fn known(&self) -> Result<(), Refusal> {
-        // Pages of other nodes only read.
+        // The UI of another node may only read.
         let reads = self.asked.method != "POST" && self.origin().is_some();
         let asked = Asked { origin: self.asked.origin.filter(|_| !reads), ..*self.asked };
         match asked.foreign(&self.port.names) {
@@ -45,12 +46,13 @@ impl Door<'_> {
         }
     }
 
-    /// What a browser asks before it asks another node.
+    /// Checks a CORS preflight request.
     pub(super) fn preflight(&self) -> Result<(), Refusal> {
         self.known()
     }
 
-    /// The key that is shown, if one, and whether it may be shown here.
+    /// Returns the bearer token, if any. Fails if it was sent over a connection that is not
+    /// private.
     fn key(&self) -> Result<Option<&str>, Refusal> {
         let Some(shown) = self.asked.key else { return Ok(None) };
         let key = shown.strip_prefix("Bearer ").map(str::trim).filter(|key| !key.is_empty());
@@ -65,7 +67,7 @@ impl Door<'_> {
         Ok(Some(key))
     }
 
-    /// Whose key is shown, and what it opens.
+    /// Returns the name and role of the token's holder.
     pub(super) fn holds(&self) -> Result<(String, Role), Refusal> {
         self.known()?;
         let todo = "sign in with a key of `hactl access add NAME --role operator`";
@@ -75,7 +77,7 @@ impl Door<'_> {
         }
     }
 
-    /// Who reads, where he has shown it.
+    /// Authorizes a read. Returns the caller's name and role if it sent a token.
     pub(super) fn reads(&self) -> Result<Option<(String, Role)>, Refusal> {
         self.known()?;
         match self.asked.key.is_some() || self.desk.is_closed() {
@@ -84,7 +86,8 @@ impl Door<'_> {
         }
     }
 
-    /// The key of somebody who wants to act. Which role it takes is judged where it is done.
+    /// Authorizes an action and returns the caller's token. The role is checked where the action is
+    /// performed.
     pub(super) fn acts(&self) -> Result<String, Refusal> {
         self.holds()?;
         let origin = self.asked.origin.and_then(|origin| origin.split_once("://"));

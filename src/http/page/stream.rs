@@ -1,4 +1,5 @@
-//! The state as it changes, as server-sent events: first who tells it, then a full state each time.
+//! Streams the cluster state as server-sent events: a `hello` event that identifies the node, then
+//! the full state on every change.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ struct Following {
     _place: OwnedSemaphorePermit,
 }
 
-/// States until `left` is over; the page then asks anew.
+/// Builds an event stream that ends after `left`. The browser then reconnects.
 pub(super) fn body(
     hello: &Value,
     mut states: watch::Receiver<Arc<str>>,
@@ -44,7 +45,7 @@ impl Following {
         }
         loop {
             let changed = tokio::time::timeout_at(self.until, self.states.changed());
-            // The time is over, or the node ends.
+            // Ends on timeout or when the node shuts down.
             changed.await.ok()?.ok()?;
             let state = self.states.borrow_and_update().clone();
             if !state.is_empty() {
@@ -54,7 +55,7 @@ impl Following {
     }
 }
 
-/// `data` is JSON, which has no line breaks.
+/// Formats one event. `data` is JSON without line breaks.
 fn event(name: &str, data: &str) -> String {
     format!("event: {name}\ndata: {data}\n\n")
 }

@@ -1,4 +1,4 @@
-//! Who may read, who may act, and what a browser is told to permit.
+//! Tests of the web UI's authorization and security headers.
 
 use std::io;
 use std::sync::Mutex;
@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use super::*;
 use crate::server::serve;
 
-/// A node at 10.0.0.1 that knows one more, and two keys.
+/// A mock backend at 10.0.0.1 with one peer and one valid token.
 struct Node {
     closed: bool,
     states: watch::Sender<Arc<str>>,
@@ -58,7 +58,7 @@ impl Default for Asks {
 }
 
 impl Asks {
-    /// The answer to a request with these headers beside its `Host`.
+    /// Sends a request with these headers and a default `Host`, and returns the response.
     async fn ask(&self, line: &str, headers: &[&str], body: &str) -> String {
         let host = if headers.iter().any(|h| h.starts_with("Host")) {
             ""

@@ -1,4 +1,5 @@
-//! The manual, the alerts and the dashboard, held against what is there.
+//! Checks the monitoring docs, alert rules and Grafana dashboard against the actual endpoints and
+//! metrics.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! The agents' side of the session over gRPC.
+//! gRPC transport for the agent's RPCs.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -13,20 +13,20 @@ use quorate_net::{Calls, DialOptions, Identity};
 use quorate_pb::internal::v1 as pb;
 use tonic::Code;
 
-/// About one attempt to renew, in which a lost packet is sent once more.
+/// Limit for unacknowledged TCP data: about one renewal attempt, including one retransmission.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_millis(400);
 /// The corresponding limit for renewals, whose late replies are still useful.
 const SLOW_UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(4);
 /// Renewals with a shorter timeout gain nothing from that limit.
 const SLOW_TIMEOUT_MIN: Duration = Duration::from_secs(1);
-/// Every so many renewals the other controllers are connected to, and first after so many: a takeover is over by then.
+/// Connections to the other controllers are warmed up every `PREPARE_EVERY` renewals, first after
+/// `PREPARE_FIRST`, when a failover has completed.
 const PREPARE_EVERY: u32 = 60;
 const PREPARE_FIRST: u32 = 6;
-/// How long that may take.
 const PREPARE: Duration = Duration::from_secs(5);
 
-/// Calls controllers and other agents by gRPC. Polls wait long, so they have a connection of their
-/// own: they never stand before a renewal.
+/// Calls controllers and other agents over gRPC. Renewals use a separate connection, so that they
+/// never queue behind a long poll.
 #[derive(Clone)]
 pub struct GrpcTransport {
     calls: Arc<Calls<Method>>,
@@ -35,17 +35,17 @@ pub struct GrpcTransport {
     slow_calls: Arc<Calls<Method>>,
     /// Addresses with a renewal in flight on `slow_calls`.
     busy: Arc<Mutex<BTreeSet<String>>>,
-    /// How many renewals there were.
+    /// Number of renewals so far.
     renewals: Arc<AtomicU32>,
 }
 
 impl GrpcTransport {
-    /// A transport that shows `identity` to every node.
+    /// Creates a transport that presents `identity` to every node.
     pub fn new(identity: Identity, options: DialOptions) -> Self {
         let slow =
             DialOptions { unacknowledged_max: Some(SLOW_UNACKNOWLEDGED_MAX), ..options.clone() };
         let options = DialOptions { unacknowledged_max: Some(UNACKNOWLEDGED_MAX), ..options };
-        // The next attempt dials anew at once: a lease may hang on it.
+        // No reconnect backoff, because a lease may depend on the next attempt.
         Self {
             slow_calls: Arc::new(Calls::new(identity.clone(), slow, Duration::ZERO)),
             calls: Arc::new(Calls::new(identity, options, Duration::ZERO)),
@@ -72,7 +72,7 @@ impl Drop for Reservation<'_> {
     }
 }
 
-/// Renewals have a connection of their own, and so have questions to peers.
+/// Selects the connection for `method`. Renewals and promise requests each have their own.
 fn lane(method: Method) -> Method {
     match method {
         Method::Renew | Method::Promise => method,
@@ -120,7 +120,8 @@ impl Transport for GrpcTransport {
         })
     }
 
-    /// A new leader could not greet a thousand primaries before their leases end.
+    /// Connects in advance, because a new leader could not handshake with a thousand primaries
+    /// before their leases expire.
     #[allow(clippy::disallowed_methods, reason = "no simulation has this transport")]
     fn prepare(&self, controllers: &[String]) {
         if self.renewals.fetch_add(1, Ordering::Relaxed) % PREPARE_EVERY != PREPARE_FIRST {
@@ -128,7 +129,7 @@ impl Transport for GrpcTransport {
         }
         for address in controllers {
             let (transport, address) = (self.clone(), address.clone());
-            // An empty request claims nothing, and leaves a connection.
+            // An empty request claims no lease, but leaves an open connection.
             tokio::spawn(async move {
                 transport.call(&address, Method::Renew, Vec::new(), PREPARE).await
             });
@@ -139,7 +140,7 @@ impl Transport for GrpcTransport {
         match quorate_net::knock(address, deadline).await.map_err(|error| error.kind()) {
             Err(ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset) => Knock::Refused,
             Err(ErrorKind::TimedOut) => Knock::Silent,
-            // What cannot be asked is not gone.
+            // A probe that could not be made does not prove that the host is down.
             Ok(()) | Err(_) => Knock::Answered,
         }
     }

@@ -1,4 +1,4 @@
-//! The answers to agents over gRPC: those of the node's controller, and those of its own agent.
+//! The gRPC service for agents. It dispatches to this node's controller or to its own agent.
 
 use pb::agent_server::{Agent, AgentServer};
 use quorate_agent_rpc::wire::{MESSAGE_BYTES_MAX, Method, Promises, decode, encode};
@@ -15,8 +15,8 @@ pub struct GrpcService<R: Consensus, C> {
     promises: Option<Promises>,
 }
 
-/// The service with its bounds, as a server takes it. `promises` are those of the node's agent, where
-/// it has one.
+/// Creates the gRPC service with its message size limits. `promises` is the handler of the node's
+/// agent, if it has one.
 pub fn server<R: Consensus, C: Clock>(
     controller: Place<Service<R, C>>,
     promises: Option<Promises>,
@@ -27,7 +27,7 @@ pub fn server<R: Consensus, C: Clock>(
 }
 
 impl<R: Consensus, C: Clock> GrpcService<R, C> {
-    /// The agent's own answer: it needs no controller, and waits for nothing.
+    /// Answers a promise request from the local agent. It needs no controller and does not block.
     fn promise(&self, body: &[u8]) -> Result<Vec<u8>, Status> {
         let Some(promises) = &self.promises else {
             return Err(Status::unavailable("this node has no agent"));

@@ -1,7 +1,5 @@
-//! gRPC: the transport of production.
-//!
-//! Owns the adapter between `Transport` and the service `quorate.internal.v1.Raft`, on both sides.
-//! It knows nothing of the messages.
+//! The production Raft transport: client and server adapters between `Transport` and the gRPC
+//! service `quorate.internal.v1.Raft`. Payloads are opaque here.
 
 use std::time::Duration;
 
@@ -15,16 +13,16 @@ use quorate_raft::types::Peer;
 use quorate_raft::wire::{MESSAGE_BYTES_MAX, Method, Transport, TransportError};
 use tonic::{Code, Request, Response, Status};
 
-/// After this long without an answer a connection is dialled anew: well before an election, and
-/// after several heartbeats, so that a busy peer is not dialled again and again.
+/// A connection is re-established after this long without a response: well before an election, but
+/// after several heartbeats, so that a busy peer is not redialed repeatedly.
 const SILENT_MAX: Duration = Duration::from_millis(500);
 
-/// Calls peers by gRPC, over one cached connection each, and a second one for snapshots, which
-/// would hold heartbeats up.
+/// Calls peers over gRPC. Each has one cached connection, and a second one for snapshots, which
+/// would delay heartbeats.
 pub struct GrpcTransport(Calls<bool>);
 
 impl GrpcTransport {
-    /// A transport that shows `identity` to every peer.
+    /// Creates a transport that presents `identity` to every peer.
     pub fn new(identity: Identity, options: DialOptions) -> Self {
         Self(Calls::new(identity, options, SILENT_MAX))
     }
@@ -66,7 +64,7 @@ impl Transport for GrpcTransport {
 /// Serves peers by gRPC.
 pub struct GrpcService<RT: AsyncRuntime>(Place<Service<RT>>);
 
-/// The service with its bounds, as a server takes it.
+/// Wraps the Raft service in a gRPC server with message size limits.
 pub fn server<RT: AsyncRuntime>(
     service: impl Into<Place<Service<RT>>>,
 ) -> RaftServer<GrpcService<RT>> {

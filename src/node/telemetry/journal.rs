@@ -1,7 +1,9 @@
-//! The last lines that this process has logged, in memory: no disk can hold them up, and nothing has to
-//! be known of where standard error goes. `journal_file` keeps them across a restart.
+//! In-memory ring buffer of this process's recent log lines.
+//!
+//! It cannot block on a disk and does not depend on where standard error goes. `journal_file`
+//! preserves the lines across a restart.
 
-// A line has the time at which it was written. Nothing is decided by it.
+// Wall-clock time is used only to timestamp lines.
 #![allow(clippy::disallowed_methods)]
 
 use std::collections::VecDeque;
@@ -11,12 +13,12 @@ use std::time::SystemTime;
 
 use tracing_subscriber::fmt::MakeWriter;
 
-/// Most bytes that are kept: days of a quiet node.
+/// Maximum size of the buffer in bytes: days of logs on a quiet node.
 pub(super) const BYTES_MAX: usize = 2 * 1024 * 1024;
-/// What a line takes beside its text.
+/// Memory used by a line in addition to its text.
 const LINE_BYTES: usize = 40;
 
-/// The last lines. Clones share them.
+/// The most recent log lines. Clones share one buffer.
 #[derive(Debug, Clone, Default)]
 pub struct Journal(Arc<Mutex<Kept>>);
 
@@ -24,29 +26,28 @@ pub struct Journal(Arc<Mutex<Kept>>);
 struct Kept {
     lines: VecDeque<Line>,
     bytes: usize,
-    /// How many lines there were.
+    /// Total number of lines added, including evicted ones.
     count: u64,
     /// The thread to wake for each new line.
     writer: Option<std::thread::Thread>,
 }
 
-/// A line of the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Line {
-    /// When it was written, in milliseconds since 1970.
+    /// When the line was written, in Unix milliseconds.
     pub at_ms: u64,
-    /// Without its end.
+    /// The text, without the newline.
     pub text: Arc<str>,
 }
 
-/// A part of the log.
+/// Log lines read from the journal.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Part {
     /// Oldest first.
     pub lines: Vec<Line>,
-    /// The number of the line that will come next: whoever goes on asks from there.
+    /// Number of the next line, from which a following read continues.
     pub next: u64,
-    /// Whether it begins with the oldest line that is kept.
+    /// Whether the result starts with the oldest retained line.
     pub from_first: bool,
 }
 
@@ -55,7 +56,8 @@ impl Journal {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The last lines, at most `max`: those from number `from` on that were not written before `since_ms`.
+    /// Returns at most the last `max` lines that have a number of at least `from` and were written
+    /// at or after `since_ms`.
     pub fn read(&self, from: u64, since_ms: u64, max: usize) -> Part {
         let kept = self.lock();
         let first = kept.count - kept.lines.len() as u64;
@@ -106,12 +108,12 @@ impl Journal {
     }
 }
 
-/// Standard error, and the journal.
+/// Writes to both standard error and the journal.
 impl Write for Journal {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         self.keep(&String::from_utf8_lossy(bytes), u64::try_from(now.as_millis()).unwrap_or(0));
-        // All at once: what is written again would be kept again.
+        // Write everything at once: a retry after a partial write would be journaled twice.
         io::stderr().write_all(bytes)?;
         Ok(bytes.len())
     }

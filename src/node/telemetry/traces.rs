@@ -1,9 +1,10 @@
-//! Changes of primary as traces of OpenTelemetry: one each, with its phases as spans.
+//! Exports each failover or switchover as an OpenTelemetry trace, with its phases as spans.
 //!
-//! They are made of what was agreed on once a change is over, so that nothing is measured on the way, and
-//! every leader makes the same. Sent as JSON over HTTP (OTLP 1.0), which takes no further crate.
+//! A trace is built from the committed history after the change has completed, so nothing is
+//! measured on the critical path and every leader builds the same trace. It is sent as JSON over
+//! HTTP (OTLP 1.0), which needs no extra dependency.
 
-// It talks to a real collector, and nobody waits for it.
+// Talks to a real collector, and nothing waits for the result.
 #![allow(clippy::disallowed_methods)]
 
 use std::time::Duration;
@@ -14,16 +15,15 @@ use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-/// The port of OTLP over HTTP.
+/// Default port of OTLP over HTTP.
 const PORT: u16 = 4318;
-/// Where traces are taken.
+/// OTLP path for traces.
 const PATH: &str = "/v1/traces";
-/// How long a collector may take.
 const SEND_MAX: Duration = Duration::from_secs(5);
-/// More than the first line of an answer.
+/// Read limit for a response; enough for its status line.
 const ANSWER_BYTES_MAX: usize = 1024;
 
-/// Where traces go.
+/// Address of an OTLP collector.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Collector {
     /// `host:port`.
@@ -32,10 +32,10 @@ pub struct Collector {
 }
 
 impl Collector {
-    /// The collector at a URL as `OTEL_EXPORTER_OTLP_ENDPOINT` has it.
+    /// Parses a collector URL in the format of `OTEL_EXPORTER_OTLP_ENDPOINT`.
     ///
     /// # Errors
-    /// Why it cannot be used.
+    /// The URL is not a plain `http://` URL.
     pub fn parse(url: &str) -> Result<Self, String> {
         let wanted = || format!("{url:?} is no collector: http://HOST:{PORT} is wanted");
         let rest = url.trim().strip_prefix("http://").ok_or_else(wanted)?;
@@ -55,7 +55,7 @@ impl Collector {
     /// Sends a trace.
     ///
     /// # Errors
-    /// What went wrong.
+    /// The request failed, timed out or returned a status other than 2xx.
     pub async fn send(&self, trace: &Value) -> Result<(), String> {
         let body = trace.to_string();
         let sending = tokio::time::timeout(SEND_MAX, self.post(&body));
@@ -90,10 +90,10 @@ impl Collector {
     }
 }
 
-/// The trace of a change of primary; `None` as long as it is not over.
+/// Builds the trace of a failover or switchover. Returns `None` until it has completed.
 pub fn trace(control_plane: &str, cluster: &str, takeover: &Takeover) -> Option<Value> {
     let over = takeover.active_ms?;
-    // The same for whoever makes it, so that a collector that gets it twice has it once.
+    // IDs are deterministic, so that a collector can deduplicate a trace that is sent twice.
     let id = |what: &str, chars: usize| -> String {
         let name =
             format!("{control_plane}/{cluster}/{}/{}/{what}", takeover.closed, takeover.begun.0);

@@ -1,4 +1,4 @@
-//! What somebody else configured is read, kept, and gives nothing away.
+//! Tests that adoption parses and saves an existing configuration without leaking secrets.
 
 use super::aside::{ASIDE_MAX, CLEARED, keep_aside};
 use super::*;
@@ -50,7 +50,7 @@ fn includes_are_followed_and_what_is_ours_is_left_out() {
 #[test]
 fn a_checkpoint_ends_where_a_standby_says_that_it_ends() {
     let end = |at: u64| end_of_checkpoint(Lsn(at), 16 << 20, 15).0;
-    // Seen with PostgreSQL 15.
+    // Observed with PostgreSQL 15.
     assert_eq!(end(0x0300_88A0), 0x0300_8918);
     assert_eq!(end(8192 - 120), 8192);
     assert_eq!(end(8192 - 112), 8192 + PAGE_HEADER + 8);
@@ -82,7 +82,7 @@ fn rules_are_read_where_the_configuration_says_and_all_is_kept_aside() {
         assert!(std::fs::read_to_string(aside.join(name)).unwrap().contains(text), "{name}");
     }
 
-    // Adopted once more, with another configuration, and with ours.
+    // Adopt again, with a changed configuration and with our generated files present.
     put(&hba, "host all all 10.1.0.0/16 md5\n");
     put(&data.join("postgresql.auto.conf"), HEADER);
     put(&data.join("postgresql.base.conf"), std::str::from_utf8(CLEARED).unwrap());
@@ -168,7 +168,7 @@ fn the_way_back_puts_the_configuration_where_it_was() {
         put(name, HEADER);
     }
     put("more.conf", "work_mem = 3MB\n");
-    // Begun anew, as after a restart of the machine: what is ours by now is not put back.
+    // Adoption restarts, as after a reboot. Files that we generated since must not be restored.
     keep_aside(&data, &aside, &user, &user, Path::new("/nonexistent")).unwrap();
     for _ in 0..2 {
         let script = aside.join(crate::distribution::UNDO);

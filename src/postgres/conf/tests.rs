@@ -1,4 +1,4 @@
-//! Tests of the rendering of settings.
+//! Tests for rendering PostgreSQL configuration files.
 
 use super::*;
 use proptest::prelude::*;
@@ -34,7 +34,7 @@ fn settings(role: Role) -> Settings {
     }
 }
 
-/// What PostgreSQL's scanner makes of a quoted value (`DeescapeQuotedString`).
+/// Unquotes a value like PostgreSQL's `DeescapeQuotedString`.
 fn unquote(quoted: &str) -> String {
     let inner = quoted.strip_prefix('\'').unwrap().strip_suffix('\'').unwrap();
     let mut out = String::new();
@@ -105,7 +105,7 @@ fn a_sealed_server_takes_wal_from_nobody() {
     }
 }
 
-/// A standby of the primary at this host; an eager one has room for its log.
+/// Returns a standby of the primary at `host`. With fast retries, it also has spare WAL space.
 fn standby(host: &str, eager: bool) -> Role {
     Role::Standby {
         epoch: Epoch(7),
@@ -238,7 +238,7 @@ fn owned_settings_are_refused_and_stripped() {
     assert_eq!(kept, "# comment\nwork_mem = '4MB'\n");
     let removed: Vec<_> = removed.into_iter().collect();
     assert_eq!(removed, ["port", "synchronous_standby_names"]);
-    // A letter to PostgreSQL is also what is not ASCII: this is another name.
+    // PostgreSQL treats non-ASCII characters as letters, so this is a different name.
     assert!(strip_owned("restart_after_crash\u{e9} = 'on'\n").1.is_empty());
 }
 
@@ -287,7 +287,7 @@ fn logical_slots_are_kept_where_postgresql_can() {
         settings.operator.insert("wal_level".into(), level.into());
         render(&settings).unwrap()
     };
-    // Neither an older version nor one without logical decoding may get to see such settings.
+    // These settings must not appear on older versions or without logical decoding.
     for (major, level) in [(15, "logical"), (16, "logical"), (17, "replica")] {
         for role in [&standby, &sealed, &primary] {
             let text = rendered(role, major, level);
@@ -313,7 +313,7 @@ fn logical_slots_are_kept_where_postgresql_can() {
     let text = render_replication(&waits).unwrap();
     let conninfo = unquote(value(&text, "primary_conninfo").unwrap());
     assert!(conninfo.contains("dbname='postgres'"), "{conninfo}");
-    // Nobody confirms, so nobody has to be waited for.
+    // Without synchronous standbys, logical consumers wait for no slot.
     let alone = Settings {
         major: 17,
         synchronous: Synchronous::Nobody,
@@ -333,7 +333,7 @@ fn a_log_is_rotated_unless_the_operator_says_how() {
     assert_eq!(value(&text, "log_filename"), None);
 }
 
-/// A specification from before they were ours has them, and stays valid.
+/// Cluster configurations from before these settings were managed may contain them, and stay valid.
 #[test]
 fn former_settings_of_the_operator_are_taken_and_not_used() {
     let mut given = Settings { major: 18, ..settings(Role::Sealed { promised: Epoch(7) }) };

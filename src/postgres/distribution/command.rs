@@ -1,26 +1,26 @@
-//! Whether a command of a unit starts a server, and on which data directory. What only mentions one,
-//! such as a backup, does not.
+//! Parses a unit's `ExecStart` command to decide whether it starts PostgreSQL on a given data
+//! directory. A command that only mentions the directory, such as a backup, does not count.
 
 use std::path::Path;
 
 use super::{Debian, real};
 
-/// The data directory that is asked for.
+/// The data directory to match, and the context in which a command runs.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Place<'a> {
-    /// Its path without links.
+    /// Canonical path of the data directory.
     pub own: &'a Path,
     /// `PGDATA` of the command's environment.
     pub pgdata: Option<&'a str>,
-    /// The clusters of Debian that have their data there.
+    /// The Debian clusters that use this data directory.
     pub debian: &'a [Debian],
 }
 
-/// A program that runs another one, and which of its options have a value after them.
+/// A program that runs another program, and its options that take a value.
 struct Wrapper {
     name: &'static str,
     valued: &'static [&'static str],
-    /// How many words come before the other program's.
+    /// Number of positional arguments before the wrapped command.
     before: usize,
 }
 
@@ -68,12 +68,12 @@ const WRAPPERS: &[Wrapper] = &[
     Wrapper { name: "taskset", valued: &[], before: 1 },
 ];
 
-/// Those that give a line to a shell.
+/// Programs that pass a command line to a shell.
 const SHELLS: &[&str] = &["sh", "bash", "dash", "su", "runuser"];
 
 /// Whether a line of `ExecStart` starts a server on the directory.
 pub(super) fn starts_server(line: &str, place: &Place<'_>) -> bool {
-    // Special prefixes of systemd. With this one the second word is what the program is called.
+    // Strip systemd's special prefixes. With `@`, the second word is the program's `argv[0]`.
     let bare = line.trim_start_matches(['-', '@', ':', '+', '!', '|']);
     let renamed = line.get(..line.len() - bare.len()).is_some_and(|prefix| prefix.contains('@'));
     let mut all = words(bare);
@@ -83,7 +83,8 @@ pub(super) fn starts_server(line: &str, place: &Place<'_>) -> bool {
     runs(&all, place, 0)
 }
 
-/// Whether these words start a server there; `depth` is how many programs run them.
+/// Checks whether a command starts a server on the directory. `depth` counts the enclosing wrappers
+/// and shells.
 fn runs(words: &[String], place: &Place<'_>, depth: usize) -> bool {
     const DEPTH_MAX: usize = 8;
     let Some((program, arguments)) = words.split_first().filter(|_| depth < DEPTH_MAX) else {
@@ -113,14 +114,14 @@ fn runs(words: &[String], place: &Place<'_>, depth: usize) -> bool {
     }
 }
 
-/// What `-c` says, where there is one of the shell's own.
+/// Returns the argument of the shell's own `-c` option, if any.
 fn shell_line<'a>(name: &str, arguments: &'a [String]) -> Option<&'a str> {
     let own = || arguments.iter().take_while(|word| *word != "--");
-    // It runs a program then, and no shell.
+    // With `-u`, `runuser` runs a program directly, without a shell.
     if name == "runuser" && own().any(|word| word == "-u" || word.starts_with("--user")) {
         return None;
     }
-    // Also with others, such as `-lc`.
+    // Also match combined options, such as `-lc`.
     let at = |word: &String| {
         let short = word.starts_with('-') && !word.starts_with("--") && word.ends_with('c');
         short || word == "--command"
@@ -129,7 +130,7 @@ fn shell_line<'a>(name: &str, arguments: &'a [String]) -> Option<&'a str> {
     whole.or_else(|| own().skip_while(|word| !at(word)).nth(1).map(String::as_str))
 }
 
-/// The words of the other program.
+/// Returns the wrapped command and its arguments.
 fn wrapped<'a>(arguments: &'a [String], wrapper: &Wrapper) -> &'a [String] {
     let mut before = wrapper.before;
     let mut rest = arguments;
@@ -140,7 +141,7 @@ fn wrapped<'a>(arguments: &'a [String], wrapper: &Wrapper) -> &'a [String] {
         } else if wrapper.valued.contains(&word.as_str()) {
             rest = rest.get(1..).unwrap_or_default();
         } else if word.starts_with('-') || (word.contains('=') && !word.starts_with('/')) {
-            // An option, or a variable.
+            // Skip an option or a variable assignment.
         } else if before > 0 {
             before -= 1;
         } else {
@@ -151,10 +152,10 @@ fn wrapped<'a>(arguments: &'a [String], wrapper: &Wrapper) -> &'a [String] {
     rest
 }
 
-/// Whether the arguments of PostgreSQL's programs, or the environment where they say nothing, name
-/// the directory.
+/// Checks whether the arguments of `postgres` or `pg_ctl` name the data directory, falling back to
+/// `PGDATA`.
 fn names(arguments: &[String], place: &Place<'_>) -> bool {
-    // The setting is above the directory of the configuration.
+    // `data_directory` takes precedence over `-D`, which then locates only the configuration.
     let (mut dir, mut setting) = (None, None);
     let value = |word: &str| {
         let (name, value) = word.split_once('=')?;
@@ -168,7 +169,7 @@ fn names(arguments: &[String], place: &Place<'_>) -> bool {
         } else if let Some(path) = word.strip_prefix("--pgdata=").or(word.strip_prefix("-D")) {
             dir = Some(path);
         } else if word == "-c" {
-            // To `pg_ctl` it means something else.
+            // For `pg_ctl`, `-c` takes no value.
             setting = words.next_if(|w| w.contains('=')).and_then(value).or(setting);
         } else if word.starts_with("--") {
             setting = value(word).or(setting);
@@ -180,7 +181,7 @@ fn names(arguments: &[String], place: &Place<'_>) -> bool {
     path.starts_with('/') && real(Path::new(&path)) == place.own
 }
 
-/// Words as systemd and shells split them; quotes hold them together.
+/// Splits a line into words, honoring quotes, as systemd and shells do.
 pub(super) fn words(line: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;

@@ -1,8 +1,8 @@
-//! Debian's `start.conf` (`pg_createcluster(1)`), which lies below directories that PostgreSQL's user
-//! may write.
+//! Reads and disables Debian's `start.conf` (`pg_createcluster(1)`).
 //!
-//! Nothing is done there with more rights than the one has who could do it anyway, and no more than
-//! one known word of it is kept.
+//! The file is below directories that the PostgreSQL OS user can write. It is never changed with
+//! more privileges than the user who controls it already has, and only a known mode keyword from it
+//! is saved.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -10,13 +10,13 @@ use std::path::Path;
 use crate::files;
 use crate::os_user::OsUser;
 
-/// What it may say.
+/// Valid modes.
 const MODES: [&str; 3] = ["auto", "manual", "disabled"];
 
-/// What the file says; `None` where there is none, which means `auto`.
+/// Reads the mode. Returns `None` if the file does not exist, which means `auto`.
 ///
 /// # Errors
-/// It cannot be read, or says something else.
+/// The file cannot be read or has an unknown mode.
 pub(super) fn mode(path: &Path) -> Result<Option<&'static str>, files::Error> {
     let Some(content) = files::read_if_exists(path)? else { return Ok(None) };
     let text = String::from_utf8_lossy(&content);
@@ -26,7 +26,7 @@ pub(super) fn mode(path: &Path) -> Result<Option<&'static str>, files::Error> {
     })
 }
 
-/// The first word that is no comment; `auto` where there is none.
+/// Parses the first word outside a comment as the mode. Defaults to `auto` if there is none.
 pub(super) fn said(text: &str) -> Option<&'static str> {
     let lines = text.lines().map(|l| l.split('#').next().unwrap_or_default());
     match lines.flat_map(str::split_whitespace).next() {
@@ -35,10 +35,10 @@ pub(super) fn said(text: &str) -> Option<&'static str> {
     }
 }
 
-/// With whose rights the file is changed; `None` where neither may.
+/// Returns the OS user as which to change the file, or `None` if neither user may.
 ///
-/// Ours only where nobody else can put something else in the place of a directory on the way, from
-/// `root` downward: each is root's, and no link.
+/// Our own user is chosen only if no other user can replace a directory on the path: from `root`
+/// downward, each must belong to root and not be a symlink.
 pub(super) fn hands<'a>(
     root: &Path,
     dir: &Path,
@@ -48,22 +48,22 @@ pub(super) fn hands<'a>(
     let way: Vec<&Path> = dir.ancestors().take_while(|d| d.starts_with(root)).collect();
     let roots_own =
         |dir: &&Path| std::fs::symlink_metadata(dir).is_ok_and(|m| m.is_dir() && m.uid() == 0);
-    // From above, so that what was looked at cannot be moved any more.
+    // Check top-down, so that a checked directory cannot be moved afterward.
     if us.uid() == 0 && way.iter().rev().all(roots_own) {
         return Some(us);
     }
     std::fs::metadata(dir).is_ok_and(|m| m.uid() == postgres.uid()).then_some(postgres)
 }
 
-/// Has the file say `disabled`, and how that is undone by `undo`.
+/// Sets the mode to `disabled`, with a comment that names the `undo` script.
 pub(super) fn disable(path: &Path, undo: &Path, by: &OsUser) -> Result<(), files::Error> {
     let text = disabled(undo);
     files::as_user(by, path, || files::write_atomic(path, text.as_bytes(), 0o644, by))
 }
 
-/// systemd's generator wants one line that is no comment.
+/// Renders a disabled `start.conf`. systemd's generator expects exactly one non-comment line.
 pub(super) fn disabled(undo: &Path) -> String {
-    // A line of a comment must not end before its end.
+    // A line break in the path would end the comment early.
     let undo = undo.display().to_string().replace(char::is_control, "?");
     format!(
         "# Quorate runs a server on this data directory. To undo this:\n#   sh {undo}\ndisabled\n"

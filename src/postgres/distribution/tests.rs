@@ -1,10 +1,10 @@
-//! What would start a server is found by what files say, turned off, and given back.
+//! Tests for finding, disabling and restoring the distribution's autostart.
 
 use std::os::unix::fs::{PermissionsExt, symlink};
 
 use super::*;
 
-/// A machine in a directory, with systemd and a cluster of Debian's on `data`.
+/// A fake host in a temporary directory, with systemd and a Debian cluster on `data`.
 struct Bench {
     dir: tempfile::TempDir,
     machine: Machine,
@@ -34,7 +34,7 @@ impl Bench {
         let bench = Bench { machine, postgres: us.clone(), us, dir };
         let conf = format!("data_directory = '{}'\n", bench.at("data").display());
         bench.put("etc/15/shop/postgresql.conf", &conf);
-        // What `systemctl mask` does, and what it was asked.
+        // A fake `systemctl` that masks units and logs its arguments.
         let script = format!(
             "#!/bin/sh\necho \"$@\" >> {0}/asked\ncase $1 in\nmask) ln -sf /dev/null {0}/local/$2;;\n\
              unmask) rm -f {0}/local/$2;;\nesac\n",
@@ -46,8 +46,8 @@ impl Bench {
         bench
     }
 
-    /// As Debian has it: we are root, and the configuration is that of PostgreSQL's user. `None`
-    /// where we are not.
+    /// Sets up ownership as on Debian: we are root, and the PostgreSQL OS user owns the
+    /// configuration. Returns `None` if we are not root.
     fn of_root() -> Option<Self> {
         let mut bench = Bench::new();
         if bench.us.uid() != 0 {
@@ -128,7 +128,7 @@ async fn a_link_in_place_of_start_conf_gives_nothing_away() {
     assert!(matches!(error, Error::File(_)), "{error}");
     assert_eq!(bench.at("aside").read_dir().unwrap().count(), 0);
 
-    // A link to what may be read is replaced, and nothing but the word is kept.
+    // A symlink to a readable file is replaced, and only the mode is saved.
     mode_of(&bench.at("secret"), 0o644);
     bench.turn_off().await.unwrap().unwrap();
     assert_eq!(bench.get("secret"), "auto\nroot:x\n");
@@ -136,7 +136,7 @@ async fn a_link_in_place_of_start_conf_gives_nothing_away() {
     let script = bench.get("aside/undo.sh");
     assert!(!script.contains("root:x") && script.contains(" auto '"), "{script}");
 
-    // A link that waits for the one who undoes it.
+    // Symlinks planted for the undo script.
     for planted in ["start.conf", "start.conf.undo"] {
         let planted = bench.at("etc/15/shop").join(planted);
         let _ = std::fs::remove_file(&planted);
@@ -159,11 +159,12 @@ async fn a_link_in_place_of_a_directory_leads_nowhere() {
     let before = bench.at("victim").read_dir().unwrap().count();
     let error = bench.turn_off().await.unwrap_err();
     assert!(matches!(error, Error::Hindered { .. }), "{error}");
-    // It may come between the look and the change.
+    // The symlink could appear between the check and the write.
     let path = bench.at("etc/15/shop/start.conf");
     start_conf::disable(&path, Path::new("/undo"), &bench.postgres).unwrap_err();
     assert_eq!(bench.at("victim").read_dir().unwrap().count(), before);
-    // A directory of root below one of another user is not safe to us, and not that user's.
+    // A root-owned directory below another user's is unsafe for root, and that user cannot write
+    // it.
     let hands = |dir: &str| {
         start_conf::hands(&bench.machine.debian, &bench.at(dir), &bench.us, &bench.postgres)
     };
@@ -191,10 +192,10 @@ fn a_cluster_of_debian_is_found_by_its_data() {
         |data: &str| bench.machine.debian(&bench.at(data)).unwrap().first().map(Debian::unit);
     assert_eq!(name("data").as_deref(), Some("postgresql@15-shop.service"));
     assert_eq!(name("other"), None);
-    // By another name of the directory.
+    // Through a symlink to the directory.
     symlink(bench.at("data"), bench.at("link")).unwrap();
     assert!(name("link").is_some());
-    // Where the configuration does not say it, the names do.
+    // Without `data_directory`, the path decides.
     bench.put("etc/15/shop/postgresql.conf", "port = 5433\n");
     assert_eq!(name("data"), None);
     std::fs::create_dir_all(bench.at("x/15/shop")).unwrap();
@@ -223,7 +224,7 @@ fn units_are_found_by_the_directory_that_they_start() {
     let other = format!("[Service]\nExecStart=-/usr/bin/pg_ctl -D {data} \\\n -w start\n");
     bench.put("local/mine.service", &other);
     assert_eq!(bench.steps(), ["mine.service (local)", "postgresql.service"]);
-    // A unit that does something else with the directory, and another name of one.
+    // Units that use the directory for something else, and an alias.
     bench.put("vendor/save.service", &format!("[Service]\nExecStart=/bin/tar c {data}\n"));
     let reload = format!("[Service]\nExecStart=/usr/bin/pg_ctl -D {data} reload\n");
     bench.put("vendor/reload.service", &reload);
@@ -266,7 +267,7 @@ fn drop_ins_are_applied_as_systemd_does() {
     off("the environment is begun anew");
     bench.put("local/pg.service.d/50.conf", "");
     on("an empty one");
-    // Until the machine is restarted only.
+    // A runtime mask lasts only until reboot.
     symlink("/dev/null", bench.at("run/pg.service")).unwrap();
     on("a mask that ends is none");
     symlink("/dev/null", bench.at("local/pg.service")).unwrap();
@@ -281,7 +282,7 @@ fn a_unit_that_is_linked_counts() {
     bench.put("other/mine.service", &text);
     symlink(bench.at("other/mine.service"), bench.at("local/mine.service")).unwrap();
     assert_eq!(bench.steps(), ["mine.service (local)"]);
-    // One that leads nowhere is none.
+    // A dangling symlink is not a unit.
     std::fs::remove_file(bench.at("other/mine.service")).unwrap();
     assert_eq!(bench.steps(), Vec::<String>::new());
 }
@@ -297,10 +298,10 @@ async fn all_clusters_of_debian_on_the_directory_are_turned_off() {
     assert_eq!(bench.steps(), Vec::<String>::new());
     bench.undo();
     for cluster in ["shop", "twin"] {
-        // There was none.
+        // The file did not exist before.
         assert!(!bench.at("etc/15").join(cluster).join("start.conf").exists());
     }
-    // What cannot be understood may name this directory as well.
+    // An unparsable configuration could also name this directory.
     bench.put("etc/15/twin/postgresql.conf", "= 3\n");
     let error = bench.machine.starters(&bench.at("data"), &bench.postgres).unwrap_err();
     assert!(matches!(error, Error::Unclear { .. }), "{error}");
@@ -361,7 +362,7 @@ async fn all_is_turned_off_once_and_given_back() {
     }
     assert!(bench.get("asked").ends_with("unmask postgresql@15-shop.service\n"));
 
-    // Another time, with another content: the newest counts, and is there once.
+    // Repeat with another mode: the new step replaces the old one.
     bench.put("etc/15/shop/start.conf", "manual\n");
     bench.turn_off().await.unwrap().unwrap();
     let lines = bench.get("aside/undo.sh");
@@ -376,7 +377,7 @@ async fn all_is_turned_off_once_and_given_back() {
         bench.undo();
         assert!(!bench.at("etc/15/shop/start.conf").exists());
     }
-    // The whole cluster is gone.
+    // The whole cluster has been removed.
     std::fs::remove_dir_all(bench.at("etc/15")).unwrap();
     bench.undo();
 }

@@ -1,16 +1,16 @@
-//! The script that gives back to the distribution what was turned off, and to the data directory the
-//! configuration that it had. An operator runs it as root.
+//! Generates the undo script for an adoption. The operator runs it as root to re-enable the
+//! distribution's autostart and restore the data directory's original configuration.
 
 use std::path::Path;
 
 use crate::files;
 use crate::os_user::OsUser;
 
-/// Names of its functions, with which its lines begin, and of the program for units.
+/// Prefixes of the script's step lines: its function names and the `systemctl` command.
 const VERBS: [&str; 4] = ["start_conf ", "systemctl unmask ", "put_back ", "limits "];
 
-/// Nothing of it is read from what PostgreSQL's user may write, and what that user owns is changed
-/// with that user's rights. It can be run again.
+/// The script's preamble. It reads no commands from files that the PostgreSQL OS user can write,
+/// and changes that user's files as that user. The script is idempotent.
 const HEAD: &str = r#"#!/bin/sh
 # Gives back to the distribution what Quorate has turned off, and to the data directory the
 # configuration that it had. Run as root, once Quorate does not manage this data directory any more.
@@ -66,21 +66,21 @@ limits() {
 }
 "#;
 
-/// The way back of one thing.
+/// One step of the undo script.
 pub(crate) enum Step<'a> {
-    /// `start.conf` says this again; `None` where there was no file.
+    /// Restores the mode in `start.conf`, or removes the file for `None`.
     StartConf { path: &'a Path, mode: Option<&'static str>, by: &'a OsUser },
-    /// The unit is not masked any more.
+    /// Unmasks a unit.
     Unmask(&'a str),
-    /// The file `path` of the data directory is what was `kept`.
+    /// Restores the data directory's file `path` from its saved copy.
     File { kept: &'a Path, path: &'a Path, by: &'a OsUser },
-    /// A server on `pgdata` starts with the limits that its data needs, as `pg_controldata`, the
-    /// `program`, tells them. After the files.
+    /// Sets the limits that the data in `pgdata` needs to start, as reported by `pg_controldata`
+    /// (`program`). Must come after the files are restored.
     Limits { program: &'a Path, pgdata: &'a Path, by: &'a OsUser },
 }
 
 impl Step<'_> {
-    /// The end of its line, by which it is known.
+    /// Returns the end of the step's line, which identifies the step.
     fn what(&self) -> String {
         match self {
             Self::StartConf { path, .. }
@@ -111,7 +111,7 @@ impl Step<'_> {
     }
 }
 
-/// Has the script undo these, too. The newest of each is what counts.
+/// Adds steps to the script, replacing earlier steps with the same target.
 pub(crate) fn write(script: &Path, steps: &[Step<'_>], us: &OsUser) -> Result<(), files::Error> {
     let known = files::read_if_exists(script)?.unwrap_or_default();
     let known = String::from_utf8_lossy(&known);
@@ -129,7 +129,7 @@ pub(crate) fn write(script: &Path, steps: &[Step<'_>], us: &OsUser) -> Result<()
     Ok(())
 }
 
-/// A word for a shell.
+/// Quotes a word for the shell.
 fn quoted(word: &str) -> String {
     format!("'{}'", word.replace('\'', "'\\''"))
 }

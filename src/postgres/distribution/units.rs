@@ -1,5 +1,5 @@
-//! Units of systemd, as it would load them: fragments and drop-ins (`systemd.unit(5)`), and which of
-//! them start a server where (`systemd.service(5)`).
+//! Loads systemd units from fragments and drop-ins (`systemd.unit(5)`), and finds those that start
+//! PostgreSQL on a data directory (`systemd.service(5)`).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -8,9 +8,8 @@ use super::command::{self, Place};
 use super::{Debian, entries, is_absent, is_there};
 use crate::files;
 
-/// Units that start a server on `own`, which is a path without links, by what their files say.
-/// Instances of templates are not among them. `dirs` have the units, the first one first; root
-/// alone writes there.
+/// Returns the units whose files start a server on the canonical path `own`. Template instances are
+/// not included. `dirs` are the unit directories in order of precedence; only root can write there.
 pub(super) fn on(
     dirs: &[&Path],
     own: &Path,
@@ -31,8 +30,8 @@ pub(super) fn on(
     Ok(found)
 }
 
-/// The main file of each service. The first one of a name hides the others, also where it masks it
-/// for now: a mask that ends with a restart of the machine is none.
+/// Reads the main file of each service. The first file of a name hides later ones. A mask does not
+/// hide them, because it may last only until reboot.
 fn fragments(dirs: &[&Path]) -> Result<BTreeMap<String, String>, files::Error> {
     let real: Vec<PathBuf> =
         dirs.iter().filter_map(|dir| std::fs::canonicalize(dir).ok()).collect();
@@ -48,7 +47,7 @@ fn fragments(dirs: &[&Path]) -> Result<BTreeMap<String, String>, files::Error> {
                 Err(e) if is_absent(&e) => continue,
                 Err(e) => return Err(files::Error::new("follow", &path, e)),
             };
-            // Another name for a unit; any other link is a unit that lies elsewhere.
+            // An alias of another unit. Any other symlink is a unit stored elsewhere.
             let alias = path.is_symlink()
                 && to.file_name() != path.file_name()
                 && to.parent().is_some_and(|parent| real.iter().any(|dir| dir == parent));
@@ -63,8 +62,8 @@ fn fragments(dirs: &[&Path]) -> Result<BTreeMap<String, String>, files::Error> {
     Ok(texts)
 }
 
-/// The drop-ins of a unit in the order in which they are applied: that of their names, wherever they
-/// lie. Of one name the one counts that is for fewer units, and lies in the first directory.
+/// Reads a unit's drop-ins in the order in which they apply: by file name, across all directories.
+/// Among files with the same name, the one in the most specific and then the first directory wins.
 fn drop_ins(dirs: &[&Path], unit: &str) -> Result<Vec<String>, files::Error> {
     let stem = unit.trim_end_matches(".service");
     let mut for_units = vec![format!("{unit}.d")];
@@ -96,17 +95,17 @@ fn read(path: &Path) -> Result<Option<String>, files::Error> {
     Ok(content.map(|content| String::from_utf8_lossy(&content).into_owned()))
 }
 
-/// What counts of a service.
+/// The relevant settings of a service unit.
 #[derive(Debug, Default)]
 struct Service {
-    /// The last `PGDATA` of its environment.
+    /// The last `PGDATA` in `Environment`.
     pgdata: Option<String>,
-    /// Its `ExecStart`.
+    /// The `ExecStart` commands.
     starts: Vec<String>,
 }
 
 impl Service {
-    /// Applies one file after another. An empty value begins a list anew.
+    /// Applies a unit file or drop-in on top of earlier ones. An empty value resets a list.
     fn read(&mut self, text: &str) {
         let mut section = String::new();
         for line in joined(text) {
@@ -136,7 +135,7 @@ impl Service {
     }
 }
 
-/// Lines without comments, each with those that continue it.
+/// Removes comments and joins continuation lines.
 fn joined(text: &str) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     let mut open = false;

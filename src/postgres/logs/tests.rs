@@ -62,7 +62,7 @@ fn the_end_of_several_files_is_one_and_then_comes_what_follows() {
     write(dir, "old.log", &entry(1, "long ago"), ONE_MS + 1_000);
     write(dir, "a.log", &(entry(2, "a2") + &entry(5, "a5")), ONE_MS + 5_000);
     write(dir, "b.log", &(entry(3, "b3") + "\tof b3\n" + &entry(4, "b4")), ONE_MS + 4_000);
-    // The same in another format, and what is no file.
+    // The same log in another format, and a symlink.
     write(dir, "a.csv", &entry(5, "a5 again"), ONE_MS + 5_000);
     std::os::unix::fs::symlink("/etc/passwd", dir.join("c.log")).unwrap();
 
@@ -81,7 +81,7 @@ fn the_end_of_several_files_is_one_and_then_comes_what_follows() {
     append(dir, "new.log", "2026-11-22 01:00:08.000 UTC new\n");
     let news = logs.read().unwrap();
     assert!(news.len() == 2 && news[0].text.ends_with("a7") && news[1].text.ends_with("new"));
-    // Begun anew, as a file for each day of the week is.
+    // Truncated, as happens with weekday rotation.
     fs::write(dir.join("b.log"), entry(9, "b9")).unwrap();
     assert_eq!(logs.read().unwrap().len(), 1);
 
@@ -93,14 +93,14 @@ fn the_end_of_several_files_is_one_and_then_comes_what_follows() {
 fn of_a_large_log_only_the_end_is_read() {
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path();
-    // A file of a terabyte, of which nothing but the end is there.
+    // A sparse 1 TiB file with data only at its end.
     let file = File::create(dir.join("a.log")).unwrap();
     file.set_len(1 << 40).unwrap();
     drop(file);
     append(dir, "a.log", "\n2026-11-22 01:00:01 UTC x\n2026-11-22 01:00:02 UTC y\n");
     let mut logs = Logs::new(dir.to_owned(), 0, 1);
     assert_eq!(texts(&logs.read().unwrap()), ["2026-11-22 01:00:02 UTC y"]);
-    // Also where the time would take it further back: there is nothing to find.
+    // The read is also bounded when the time range would reach further back.
     let mut logs = Logs::new(dir.to_owned(), 1, 1000);
     assert!(logs.read().unwrap().len() >= 2);
     let long = "x".repeat(3 * LINE_BYTES_MAX);

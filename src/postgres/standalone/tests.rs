@@ -1,4 +1,5 @@
-//! A restored directory forgets its member and keeps the operator's configuration.
+//! Tests that detaching a restored data directory removes the member's settings and keeps the
+//! operator's configuration.
 
 use std::fs;
 

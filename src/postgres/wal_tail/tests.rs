@@ -4,7 +4,7 @@ use super::*;
 
 const SEGMENT: u64 = 1 << 20;
 
-/// A WAL stream from LSN 0 on.
+/// A generated WAL stream that starts at LSN 0.
 #[derive(Default, Clone)]
 struct Wal {
     bytes: Vec<u8>,
@@ -12,7 +12,7 @@ struct Wal {
 }
 
 impl Wal {
-    /// WAL that ends near the beginning of its second segment, and that end.
+    /// Returns WAL that ends early in its second segment, and its end LSN.
     fn replayed() -> (Self, u64) {
         let mut wal = Self::default();
         wal.append(SEGMENT as usize);

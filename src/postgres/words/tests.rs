@@ -1,4 +1,4 @@
-//! Last words in every format, and whom they blame.
+//! Tests of finding and classifying fatal errors in each server log format.
 
 use super::*;
 

@@ -16,7 +16,7 @@ use crate::place::Place;
 use crate::sessions::order;
 use crate::wire::Wire;
 
-/// Pause after a barrier could not be started or has failed.
+/// Delay before retrying a barrier that failed or could not be started.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// The name of the prepared statement and its portal. A simple query would destroy a client's unnamed statement.
 const NAME: &str = "quorate_barrier";
@@ -51,7 +51,8 @@ impl Barrier {
         Self { place, epoch, started, wal_writer, ready_count: 0, has_failed: false }
     }
 
-    /// What to send on a connection that is outside a transaction. It leaves nothing behind in the session.
+    /// Returns the messages to send on a connection that is outside a transaction. They leave no
+    /// state in the session.
     pub(crate) fn messages(&self) -> Vec<u8> {
         let sql = format!(
             "SELECT pg_catalog.set_config('synchronous_commit', 'on', true), \
@@ -70,7 +71,7 @@ impl Barrier {
         .concat()
     }
 
-    /// Looks at one message of the answer.
+    /// Processes one reply message.
     pub(crate) fn observe(&mut self, tag: u8, body: &[u8]) {
         match tag {
             backend::READY_FOR_QUERY => self.ready_count += 1,

@@ -30,7 +30,7 @@ pub(crate) struct ReplyGate {
 pub(super) struct GateState {
     /// The latest epoch in which the gate was closed. It stays closed for all earlier ones.
     pub(super) epoch: u64,
-    /// That epoch has ended, so its holds would never be released.
+    /// Whether `epoch` has ended, in which case its holds are never released.
     pub(super) has_ended: bool,
     is_cut_off: bool,
     /// Each hold ends with a barrier that starts at this time or later.
@@ -99,7 +99,7 @@ impl ReplyGate {
         result
     }
 
-    /// Takes over what is known of the cluster.
+    /// Updates the gate from the cluster's current state.
     pub(crate) fn follow(&self, cluster: &Cluster) {
         self.update(|state| {
             // The cluster was removed and created again.
@@ -142,8 +142,8 @@ impl ReplyGate {
         self.update(|state| _ = state.holds.remove(&id));
     }
 
-    /// Completes once replies that were read before this call may pass. Later holds do not delay them, so a stream of
-    /// cancel requests starves nobody.
+    /// Completes once replies that were read before this call may pass. Later holds do not delay
+    /// them, so a stream of cancel requests cannot starve a client.
     pub(super) fn released(
         &self,
         epoch: u64,

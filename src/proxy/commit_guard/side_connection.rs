@@ -1,4 +1,4 @@
-//! The guard's own connections to the primary, and what they tell about a backend.
+//! The commit guard's own connections to the primary, used to inspect backends and run barriers.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -88,7 +88,8 @@ impl Connector {
         if let Some(keys) = &self.keys
             && let Err(failure) = login::log_in(&mut server, &Secret::Keys(keys.clone())).await
         {
-            // Class 28 is "invalid authorization". Other errors, such as too many connections, pass.
+            // Class 28 is "invalid authorization". Other errors, such as too many connections, are
+            // transient.
             if let Failure::Words(error) = failure
                 && field(&error[HEAD..], b'C').is_some_and(|code| code.starts_with("28"))
             {
@@ -110,12 +111,12 @@ impl Connector {
     }
 }
 
-/// What a backend is doing.
+/// Activity of a backend, from `pg_stat_activity`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Activity {
-    /// It has committed locally and waits for synchronous standbys.
+    /// Committed locally and waiting for synchronous standbys.
     WaitsForStandbys,
-    /// It waits for the next statement, and would ignore a cancel request.
+    /// Waiting for the next statement. A cancel request would be ignored.
     Idle,
     Running,
     Unknown,
@@ -145,7 +146,7 @@ pub(super) struct SideConnections {
 #[derive(Debug, Default)]
 struct SharedConnections {
     inspectors: usize,
-    /// By epoch and user, the least recently used first.
+    /// Idle connections keyed by epoch and user, least recently used first.
     idle: Vec<((u64, String), Wire)>,
 }
 

@@ -1,5 +1,5 @@
-//! The certificate that clients are shown who encrypt, and those of who vouches for servers: read anew while the proxy
-//! runs.
+//! Loads the proxy's TLS certificate and the CA that verifies servers, and reloads both while the
+//! proxy runs.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,14 +11,14 @@ use tracing::{info, warn};
 
 use crate::{Authority, Certificate};
 
-/// How often its files are looked at.
+/// Interval for rereading the files.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 
-/// The texts of both files.
+/// Contents of the certificate file and the key file.
 type Texts = (String, String);
 
-/// The certificate in these files, for as long as the proxy runs. One that cannot be used changes nothing: what was
-/// shown before is shown on. The first look is over when this returns.
+/// Watches the certificate files for the life of the proxy. An unusable certificate leaves the
+/// previous one in effect. The first read completes before this returns.
 pub(super) fn follow(files: Option<Tls>) -> watch::Receiver<Option<Certificate>> {
     let (shows, shown) = watch::channel(None);
     if let Some(files) = files {
@@ -29,7 +29,7 @@ pub(super) fn follow(files: Option<Tls>) -> watch::Receiver<Option<Certificate>>
             loop {
                 tokio::time::sleep(LOOK_EVERY).await;
                 let own = files.clone();
-                // A disk that hangs is waited for there.
+                // A hung disk blocks only the blocking pool.
                 if let Ok(looked) = tokio::task::spawn_blocking(move || look(&own)).await {
                     eye.see(looked);
                 }
@@ -39,16 +39,17 @@ pub(super) fn follow(files: Option<Tls>) -> watch::Receiver<Option<Certificate>>
     shown
 }
 
-/// Where the certificates are of those who vouch for servers.
+/// Source of the CA certificates that verify servers.
 #[derive(Debug)]
 pub(super) enum Vouches {
-    /// They are these.
+    /// Inline PEM text.
     Text(String),
-    /// They are in this file.
+    /// A PEM file.
     File(PathBuf),
 }
 
-/// Those who vouch for servers, for as long as the proxy runs. Without any, nobody does.
+/// Watches the CA certificates for the life of the proxy. Without a source, no server certificate
+/// is trusted.
 pub(super) fn follow_authority(known: Option<Vouches>) -> watch::Receiver<Option<Authority>> {
     let (tells, told) = watch::channel(None);
     let mut last = String::new();
@@ -82,12 +83,12 @@ pub(super) fn follow_authority(known: Option<Vouches>) -> watch::Receiver<Option
     told
 }
 
-/// What was seen so far.
+/// Last loaded state of the certificate files.
 struct Eye {
     files: Arc<Tls>,
     shows: watch::Sender<Option<Certificate>>,
     texts: Option<Texts>,
-    /// What was said last of files that cannot be used.
+    /// Last logged problem with the files.
     problem: Option<String>,
 }
 

@@ -54,7 +54,7 @@ struct Execution {
     filter: Filter,
     /// Number of connections, clients or databases that it has affected.
     affected: usize,
-    /// The terminated clients, in order.
+    /// The terminated clients, sorted by ID.
     killed: Vec<ClientId>,
 }
 

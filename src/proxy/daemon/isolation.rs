@@ -26,27 +26,25 @@ const FORGET_AFTER: Duration = Duration::from_secs(2);
 /// Whether another member may have replaced a primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Contact {
-    /// Not before its lease ends: the cluster has no early failover.
+    /// It cannot be replaced before its lease ends, because the cluster has no early failover.
     Exclusive,
-    /// Not yet.
+    /// It has not been replaced yet.
     Connected {
-        /// The time after which it may have, unless another report follows.
+        /// Time after which it may have been replaced, unless another report follows.
         valid_for: Duration,
         /// The time until the lease ends.
         lease_left: Duration,
     },
-    /// It may have.
+    /// It may have been replaced.
     CutOff,
 }
 
-/// One line of the protocol.
+/// One line of the daemon's report protocol.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
-    /// The cluster of the primary.
     pub cluster: String,
-    /// Its epoch.
+    /// The primary's epoch.
     pub epoch: u64,
-    /// Its state.
     pub contact: Contact,
 }
 
@@ -64,7 +62,7 @@ impl fmt::Display for Report {
 }
 
 impl Report {
-    /// `None` for a line that this version does not know.
+    /// Parses a line; returns `None` if this version does not understand it.
     fn parse(line: &str) -> Option<Self> {
         let millis = |text: &str| text.parse().ok().map(Duration::from_millis);
         let words: Vec<&str> = line.split(' ').collect();
@@ -81,7 +79,7 @@ impl Report {
     }
 }
 
-/// When the primary of an epoch counts as cut off.
+/// The period during which the primary of an epoch counts as cut off.
 #[derive(Debug)]
 struct Hold {
     epoch: u64,
@@ -89,7 +87,7 @@ struct Hold {
     until: Option<Instant>,
 }
 
-/// The holds by cluster.
+/// Cut-off periods by cluster name.
 #[derive(Debug, Default)]
 struct Holds(BTreeMap<String, Hold>);
 

@@ -1,5 +1,7 @@
-//! Follows the status of the leader, whoever that is. While nobody leads, or nobody answers, the last routes
-//! stay: servers say themselves what they are.
+//! Watches the status stream of the current Raft leader and publishes routes from it.
+//!
+//! While there is no leader, or none responds, the last routes stay in effect: servers report their
+//! own role.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,14 +15,14 @@ use tracing::{info, warn};
 use super::translate::Translator;
 use crate::Routes;
 
-/// How often the leader says something, also without news.
+/// Interval at which the leader sends its status even if nothing has changed.
 const HEARTBEAT: Duration = Duration::from_millis(500);
-/// A leader that is silent for so long may be gone.
+/// The leader is presumed down after this long without a message.
 const SILENCE: Duration = Duration::from_millis(1800);
-/// Pause before the leader is looked for again.
+/// Delay before searching for the leader again.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Tells `routes` where the servers are, for as long as somebody listens; and `found`, whenever a leader is.
+/// Publishes routes until `routes` has no receivers. Signals `found` whenever a leader is found.
 pub(super) async fn follow(
     mut client: Client,
     routes: watch::Sender<Arc<Routes>>,
@@ -41,7 +43,7 @@ pub(super) async fn follow(
             is_told = false;
         }
         learner.bear_silence();
-        // A change of the leader is no news; to be without one is.
+        // A leader change is routine. Only a lasting absence deserves a warning.
         if !is_told && learner.heard.elapsed() > SILENCE * 2 {
             warn!(why, "the control plane does not answer: clients are led by what was known last");
             is_told = true;
@@ -52,7 +54,7 @@ pub(super) async fn follow(
 
 struct Learner {
     begun: Instant,
-    /// When the leader was heard last.
+    /// Time of the last message from the leader.
     heard: Instant,
     translator: Translator,
     routes: watch::Sender<Arc<Routes>>,
@@ -60,7 +62,7 @@ struct Learner {
 }
 
 impl Learner {
-    /// Listens to one leader for as long as it speaks; why it does not any more.
+    /// Consumes one leader's status stream, and returns the reason why it ended.
     async fn listen(&mut self, client: &mut Client) -> String {
         let heartbeat_ms = u32::try_from(HEARTBEAT.as_millis()).unwrap_or(u32::MAX);
         let request = v1::WatchStatusRequest {
@@ -97,8 +99,8 @@ impl Learner {
         self.publish(routes);
     }
 
-    /// A primary that only its own agent ends may run on beside the next one: without word of the leader
-    /// nobody new is led there.
+    /// A primary that only its own agent fences may keep running beside its successor, so new
+    /// clients are not routed to it while the leader is unreachable.
     fn bear_silence(&mut self) {
         let known = self.routes.borrow().clone();
         let routes = self.translator.without_word(&known, self.heard.elapsed());

@@ -25,7 +25,7 @@ fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// The names of members by address.
+/// Member names by address.
 struct Members(BTreeMap<String, String>);
 
 impl Members {

@@ -1,5 +1,5 @@
-//! SIGHUP on a host without a node: the proxy starts the program anew, which reads the file and takes the ports over.
-//! One that does not start changes nothing.
+//! Reload on SIGHUP for a standalone proxy: it starts a new process, which rereads the
+//! configuration and takes over the ports. If that process fails to start, nothing changes.
 
 use std::path::PathBuf;
 
@@ -10,17 +10,18 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::Signal;
 use tracing::{info, warn};
 
-/// Has the number of the process that this one was started by, to follow it.
+/// Environment variable with the PID of the proxy that started this process as its successor.
 const FOLLOWS: &str = "HANODE_PROXY_FOLLOWS";
 
-/// Whether the parent of this process is a proxy that it is to follow.
+/// Checks whether the parent process is a proxy that this one is to replace.
 pub(super) fn follows() -> bool {
     std::env::var(FOLLOWS).is_ok_and(|pid| pid == getppid().to_string())
 }
 
-/// This process has the ports: the one before, if there is one, takes no more clients.
+/// Tells the previous proxy, if any, to stop accepting clients now that this process has the ports.
 pub(super) fn take_over() {
-    // First, or the end of the one before would be that of the service.
+    // Must come first, or the service manager would take the predecessor's exit for the end of the
+    // service.
     ServiceManager::from_env().become_main();
     let before = getppid();
     if follows() {
@@ -28,7 +29,7 @@ pub(super) fn take_over() {
     }
 }
 
-/// Starts a successor for each signal. `program` was found before an upgrade could replace it.
+/// Starts a successor on each SIGHUP. `program` was resolved before an upgrade could replace it.
 pub(super) async fn on(hangup: &mut Signal, program: PathBuf, successor: &mut Option<Child>) {
     while hangup.recv().await.is_some() {
         if std::process::id() == 1 {

@@ -1,5 +1,5 @@
-//! Tells the leader what clients there are: for `hactl clients`, dry runs of switchovers and its metrics, and
-//! for a primary that waits until their transactions have ended.
+//! Reports client statistics to the leader: for `hactl clients`, switchover dry runs and metrics,
+//! and for a primary that waits for open transactions to drain.
 
 use std::time::Duration;
 
@@ -14,23 +14,23 @@ use super::commands;
 use super::listing::{self, count};
 use crate::{Account, Filter, Ledger, Told, UsageTracker};
 
-/// How often it is told.
 const EVERY: Duration = Duration::from_secs(3);
-/// Pause where the control plane is of a version that does not listen.
+/// Retry delay if the control plane is too old to accept reports.
 const OLDER: Duration = Duration::from_secs(60);
 
-/// Pause where it was not heard: a primary may wait for it.
+/// Retry delay after a failed report. It is short because a primary may be waiting for the report.
 const AGAIN: Duration = Duration::from_millis(250);
-/// How long a proxy that ends tries to say so.
+/// Timeout for the final report at shutdown.
 const LEAVE: Duration = Duration::from_millis(300);
 
 /// Maximum number of users and databases that are reported by name, per cluster.
 const USAGE_PER_CLUSTER: usize = 100;
-/// The same for all clusters together, with their entries for the rest. The leader keeps no more.
+/// Maximum number of usage entries across all clusters, including each cluster's entry for the
+/// remainder. The leader keeps no more.
 const USAGE_MAX: usize = 1000;
 
-/// Tells it for as long as the proxy runs, and at once to each of the `leaders` that is found: a new one knows nothing.
-/// Keeps a subscription to that leader's commands on the same connection.
+/// Reports periodically, and immediately when `leaders` signals a new leader, which has no earlier
+/// reports. Also keeps a subscription to that leader's commands on the same connection.
 pub(super) async fn tell(
     mut client: Client,
     name: String,
@@ -74,7 +74,7 @@ pub(super) async fn tell(
     }
 }
 
-/// Says that the proxy serves nobody any more, so that no switchover waits for it.
+/// Reports that the proxy has no more clients, so that no switchover waits for it.
 pub(super) async fn leave(mut client: Client, name: &str) {
     let _ = timeout(LEAVE, report(&mut client, name, Vec::new(), Vec::new())).await;
 }

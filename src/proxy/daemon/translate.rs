@@ -1,4 +1,4 @@
-//! From a status of the control plane to routes.
+//! Converts a control plane status into proxy routes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,20 +7,20 @@ use quorate_pb::v1::{self, MemberRole, OperationKind, OperationState, Reachabili
 
 use crate::{Cluster, Lag, Routes, Server, Standby, lsn};
 
-/// What a primary says that is to hand over, and writes out first what its stop would have to write. That may take
-/// long, and it serves its clients meanwhile.
+/// Status text of a primary that runs a checkpoint ahead of its shutdown for a switchover. That can
+/// take long, and it keeps serving clients meanwhile.
 const WRITES_OUT: &str = "before PostgreSQL is stopped a checkpoint is written";
 
-/// Remembers what one status alone does not say.
+/// Converts statuses to routes, and keeps the history that a single status lacks.
 #[derive(Debug, Default)]
 pub(super) struct Translator {
     lags: BTreeMap<String, Lag>,
-    /// Clusters whose primary the kernel does not end for certain, and how long its lease runs.
+    /// Lease TTL of each cluster whose primary is not reliably fenced by the kernel.
     unfenced: BTreeMap<String, Duration>,
 }
 
 impl Translator {
-    /// What the leader says at `now_ms`, on any clock that does not step.
+    /// Converts the leader's status at `now_ms`, on any monotonic clock.
     pub(super) fn routes(&mut self, status: &v1::Status, now_ms: u64) -> Routes {
         self.lags.retain(|name, _| status.clusters.iter().any(|c| c.name == *name));
         self.unfenced.clear();
@@ -43,7 +43,7 @@ impl Translator {
             lag.note(now_ms, position);
         }
         let reads = |m: &&v1::Member| {
-            // Whoever is sealed for a takeover shows what it has as before.
+            // A standby that is sealed for a failover still serves the data it has.
             matches!(m.role(), MemberRole::Standby | MemberRole::Sealed)
                 && m.reachability() == Reachability::Reporting
                 && !m.leaving
@@ -75,7 +75,8 @@ impl Translator {
         }
     }
 
-    /// What holds of `known` after the leader was silent for this time.
+    /// Returns the routes that remain safe after the leader has been unreachable for the given
+    /// time.
     pub(super) fn without_word(&self, known: &Routes, silence: Duration) -> Routes {
         let mut routes = known.clone();
         for (name, _) in self.unfenced.iter().filter(|(_, ttl)| silence > **ttl) {
@@ -92,11 +93,11 @@ impl Translator {
     }
 }
 
-/// Whether the primary of this epoch is about to stop by this operation.
+/// Checks whether this operation is about to stop the primary of `epoch`.
 fn hands_over(operation: &v1::Operation, epoch: u64) -> bool {
     let now = match operation.kind() {
         OperationKind::Switchover | OperationKind::RestartPrimary => true,
-        // The standbys come first; then it has somebody to hand over to.
+        // The standbys restart first. Only then is there a switchover target.
         OperationKind::RollingRestart => !operation.target.is_empty(),
         _ => false,
     };
@@ -150,7 +151,7 @@ mod tests {
         let cluster = translated(|_| {});
         assert_eq!(cluster.primary.map(|p| p.address).as_deref(), Some("a:5432"));
         assert!(!cluster.ended && !cluster.handover && cluster.epoch == 3);
-        // That the leader has not heard of it yet changes nothing: its epoch goes on.
+        // The epoch continues even if the leader has no report from its primary yet.
         assert!(translated(|c| c.members[0].role = MemberRole::Unknown.into()).primary.is_some());
         let closed = |c: &mut v1::Cluster| {
             let tenure = c.tenure.as_mut().expect("a tenure");
@@ -192,7 +193,7 @@ mod tests {
         assert!(!with(OperationKind::Switchover, "b", 2));
     }
 
-    /// A long checkpoint comes before the stop: nobody waits for that.
+    /// Clients must not be paused during the long checkpoint that precedes the stop.
     #[test]
     fn the_gate_is_for_the_stop_alone() {
         let source = include_str!("../../agent/steps/ready.rs");

@@ -1,5 +1,7 @@
-//! One process after the other on the same ports: a new proxy listens beside the one before it, and then has
-//! that one take no more clients. So an upgrade, or another configuration, turns nobody away.
+//! Hands the listening ports over from one proxy process to the next.
+//!
+//! The new proxy listens alongside the old one, then tells it to stop accepting. An upgrade or a
+//! configuration change therefore refuses no client.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read as _, Write as _};
@@ -14,35 +16,30 @@ use nix::unistd::Pid;
 use tokio::time::{Instant, sleep};
 use tracing::info;
 
-/// The file with the number of the process that has the ports, in `run_dir`.
+/// File in `run_dir` with the PID of the process that owns the ports.
 pub const PID_FILE: &str = "proxy.pid";
-/// How often is looked whether the one before has let go.
+/// Interval for checking whether the previous proxy has released the lock.
 const LOOK: Duration = Duration::from_millis(10);
-/// How long it has for that.
+/// Maximum wait for the previous proxy to release the lock.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Why the ports did not change hands.
+/// Error from taking over the ports.
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
-    /// The file cannot be used.
+    /// The PID file cannot be used.
     #[error("{}: {source}", path.display())]
-    Path {
-        /// Which.
-        path: PathBuf,
-        /// What the system says.
-        source: std::io::Error,
-    },
-    /// The process before does not let go.
+    Path { path: PathBuf, source: std::io::Error },
+    /// The previous process did not release the lock.
     #[error("{}: process {pid} goes on taking clients on the ports of this proxy: end it", path.display())]
     Held {
-        /// The lock.
         path: PathBuf,
-        /// The process, as it wrote it down.
+        /// The PID as written in the file.
         pid: String,
     },
 }
 
-/// Takes over from the process that has the ports, if there is one. The turn ends when the lock is dropped.
+/// Takes over from the process that owns the ports, if any. Ownership ends when the lock is
+/// dropped.
 pub(super) async fn take(path: &Path) -> Result<Flock<File>, LockError> {
     let error = |source| LockError::Path { path: path.to_path_buf(), source };
     let open = OpenOptions::new()
@@ -71,7 +68,7 @@ pub(super) async fn take(path: &Path) -> Result<Flock<File>, LockError> {
         if Instant::now() >= deadline {
             return Err(LockError::Held { path: path.to_path_buf(), pid });
         }
-        // Each holder is told once; another one may have come in between.
+        // Signal each holder once. Another process may have taken the lock meanwhile.
         if told.as_ref() != Some(&pid)
             && let Ok(number) = pid.parse::<i32>()
             && number > 1

@@ -1,7 +1,7 @@
-//! How a client has to authenticate by its own rule.
+//! Determines the authentication that a client's own `pg_hba.conf` rule requires.
 //!
-//! The server chooses a method by the proxy's address. That method is used only if it is at least as strict as the
-//! client's own.
+//! The server chooses a method by the proxy's address. That method is used only if it is at least
+//! as strict as the client's own.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::wire::Wire;
 /// The first authentication request of a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Challenge {
-    /// AuthenticationOk: it trusts the proxy.
+    /// AuthenticationOk: the server trusts the proxy.
     None,
     Cleartext,
     Md5,
@@ -23,7 +23,7 @@ pub(crate) enum Challenge {
     Other,
 }
 
-/// Who authenticates the client.
+/// The party that authenticates the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Authenticator {
     /// The server's challenge is strict enough.
@@ -92,12 +92,14 @@ impl Admission {
         self.check_scram().is_ok()
     }
 
-    /// The same, with the refusal if it does not.
+    /// Checks that a SCRAM exchange with the proxy satisfies the client's rule, and returns the
+    /// error if not.
     pub(crate) fn check_scram(&self) -> Result<(), Refusal> {
         self.0.as_ref().map_or(Ok(()), |verdict| verdict.method.clone().map(drop))
     }
 
-    /// Compares what `server` asks of the proxy with what the client's rule demands.
+    /// Compares the authentication that `server` requests from the proxy with what the client's
+    /// rule requires.
     pub(crate) async fn authenticator(
         &self,
         challenge: Challenge,

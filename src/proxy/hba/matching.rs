@@ -39,7 +39,7 @@ impl Unknown {
 
 type Matches = Result<bool, Unknown>;
 
-/// Who logs in to what.
+/// The user and database of a connection attempt.
 #[derive(Debug)]
 pub(super) struct Login {
     pub(super) user: Vec<u8>,
@@ -107,7 +107,7 @@ impl Login {
     }
 }
 
-/// If both are unknown, the second reason is kept.
+/// Logical AND of two results that may be unknown. If both are unknown, the second reason is kept.
 fn both(first: Matches, second: Matches) -> Matches {
     match (first, second) {
         (Ok(false), _) | (_, Ok(false)) => Ok(false),
@@ -125,7 +125,7 @@ pub(super) enum ServerHost {
     Remote(Vec<String>),
 }
 
-/// Where a connection comes from.
+/// Source address and encryption of a connection.
 #[derive(Debug)]
 pub(super) struct Origin {
     pub(super) address: IpAddr,
@@ -160,7 +160,7 @@ impl Origin {
             };
             return Ok(interfaces.iter().any(covers));
         };
-        // Of a remote server's subnets only those are known that this host is in too.
+        // A remote server's subnets are known only if this host is in them too.
         let mut found = if whole_subnet { Err(Unknown::Networks) } else { Ok(false) };
         for server in servers {
             let Some(addresses) = network::resolve(server).await else {
@@ -232,7 +232,8 @@ impl Candidates {
         self.uncertain.iter().map(|(index, _)| *index).chain(self.certain)
     }
 
-    /// A reason for uncertainty that the server cannot settle, because it does not see the client's address.
+    /// Returns a reason for uncertainty that the server cannot resolve, because it does not see the
+    /// client's address.
     pub(super) fn address_doubt(&self) -> Option<Unknown> {
         self.uncertain.iter().map(|(_, why)| *why).find(|why| why.depends_on_address())
     }

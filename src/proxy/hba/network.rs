@@ -1,4 +1,4 @@
-//! What address rules need from the operating system: interfaces, routes and host names.
+//! Operating system lookups for address rules: network interfaces, routes and host names.
 
 use std::ffi::CStr;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::rules::Subnet;
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
-/// Limits the threads that a resolver which does not answer can occupy.
+/// Limits the number of threads that an unresponsive resolver can block.
 static LOOKUPS: Semaphore = Semaphore::const_new(32);
 
 /// The addresses of this host with their masks.
@@ -76,7 +76,8 @@ pub(super) async fn host_name(address: IpAddr) -> Option<Option<String>> {
     blocking(move || {
         let address = SockAddr::from(SocketAddr::new(address, 0));
         let mut name = [0_u8; libc::NI_MAXHOST as usize];
-        // SAFETY: both buffers are as long as the call is told, and no service name is requested.
+        // SAFETY: both buffers have the lengths passed to the call, and no service name is
+        // requested.
         let status = unsafe {
             libc::getnameinfo(
                 address.as_ptr().cast(),

@@ -140,7 +140,7 @@ impl Rule {
     }
 }
 
-/// How a text is to be read.
+/// Parsing options, which depend on the source of the rules.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Dialect {
     /// Whether a name that begins with a slash is a regular expression, as from PostgreSQL 16 on.

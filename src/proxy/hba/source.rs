@@ -1,4 +1,4 @@
-//! Where the rules come from: the local member, or else the control plane.
+//! Loads `pg_hba.conf` rules from the local member, or else from the control plane.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

@@ -1,4 +1,4 @@
-//! What an operator can see of the pools, and do to them.
+//! Pool administration: listings, counters, reconnect, pause and resume.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,9 +14,7 @@ use crate::sessions::lock;
 pub struct PoolInfo {
     /// The member's `host:port`.
     pub address: String,
-    /// The user.
     pub user: String,
-    /// The database.
     pub database: String,
     /// Maximum number of shared connections.
     pub size: usize,
@@ -52,7 +50,6 @@ pub struct PoolStats {
 pub struct ServerInfo {
     /// The backend's process ID, as in `pg_stat_activity`; 0 while the connection is being opened.
     pub pid: u32,
-    /// What it is used for.
     pub state: ServerState,
     /// The process ID in the cancel key of the client that it is attached to.
     pub client: Option<u32>,
@@ -60,16 +57,17 @@ pub struct ServerInfo {
     pub age: Duration,
 }
 
-/// What a server connection is used for.
+/// Usage state of a server connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ServerState {
-    /// Its client is in a transaction.
+    /// The attached client is in a transaction.
     Active,
-    /// Its client is between transactions, and releases it when another client needs it.
+    /// The attached client is between transactions, and releases the connection when another client
+    /// needs it.
     Idle,
-    /// Its client has session state that cannot move to another connection.
+    /// The attached client has session state that cannot move to another connection.
     Pinned,
-    /// It has no client.
+    /// No client is attached.
     Free,
 }
 

@@ -1,8 +1,9 @@
-//! Decides which client gets which server connection, within the limits.
+//! Assigns pooled server connections to clients, within the configured limits.
 //!
-//! A client that needs a connection gets, in this order: a free one of its class, room for a new one, or the
-//! connection of the client that has been idle longest. Waiting clients are served in the order of their arrival. The
-//! lock is only taken when a connection changes hands, never for a client that still has its own.
+//! A client that needs a connection gets, in this order: a free one of its class, a slot for a new
+//! one, or the connection of the client that has been idle longest. Waiting clients are served in
+//! order of arrival. The lock is taken only when a connection changes hands, never for a client
+//! that still has its own.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -45,7 +46,7 @@ pub(super) struct Pool {
     pub(super) is_urgent: AtomicBool,
 }
 
-/// What a client asks for.
+/// A client's request for a connection.
 #[derive(Debug, Clone)]
 pub(super) struct Request {
     pub(super) class: Arc<Class>,
@@ -54,7 +55,7 @@ pub(super) struct Request {
     pub(super) previous: Option<u64>,
     /// Whether a new connection could be opened. Otherwise the client waits for an existing one.
     pub(super) can_open: bool,
-    /// Whether only a connection will do that nobody has used.
+    /// Whether the client needs a connection that has never been used.
     pub(super) needs_unused: bool,
 }
 
@@ -66,11 +67,11 @@ impl Request {
     }
 }
 
-/// What a client gets.
+/// Result of a request for a connection.
 #[derive(Debug)]
 pub(super) enum Grant {
     Server(Box<Server>),
-    /// Room for a new connection.
+    /// A slot in which to open a new connection.
     Slot(Slot),
 }
 
@@ -239,7 +240,7 @@ impl Pools {
         result
     }
 
-    /// Waits for a connection, or for room to open one. Safe to cancel.
+    /// Waits for a connection, or for a slot to open one. Cancel safe.
     pub(super) async fn acquire(self: &Arc<Self>, pool: &Pool, request: Request) -> Option<Grant> {
         let (reply, receiver) = oneshot::channel();
         let (id, since) = (self.next_id(), Instant::now());
@@ -254,7 +255,8 @@ impl Pools {
         grant
     }
 
-    /// Room for a new connection, if the pool has fewer than it has clients and nobody waits.
+    /// Reserves a slot for a new connection, if the pool has fewer connections than clients and no
+    /// client is waiting.
     pub(super) fn reserve(self: &Arc<Self>, pool: &Arc<Pool>) -> Option<Slot> {
         let mut registry = lock(&self.registry);
         let state = registry.pools.get(&pool.id)?;
@@ -437,7 +439,7 @@ impl Drop for DropFree<'_> {
     }
 }
 
-/// What keeps a pool from opening another connection.
+/// The limit that keeps a pool from opening another connection.
 enum Obstacle<'a> {
     PoolSize,
     Shared(&'a SharedLimit),
@@ -465,7 +467,7 @@ impl Registry {
         pool.limits.shared.iter().find(is_reached).map(Obstacle::Shared)
     }
 
-    /// Has as many connections released or closed as the waiters of a pool need.
+    /// Releases or closes as many connections as the waiters of a pool need.
     fn reclaim(&mut self, pool: &Pool, deferred: &mut Deferred) {
         let scope: Vec<u64> = match self.obstacle(pool) {
             Some(Obstacle::Shared(limit)) => {
@@ -533,7 +535,8 @@ impl Registry {
     }
 }
 
-/// Takes a waiter out of the queue when it gives up, and passes on a connection that it was granted too late.
+/// Removes a waiter from the queue when its wait is canceled, and releases a connection that it was
+/// granted too late.
 struct Waiting<'a> {
     pools: &'a Arc<Pools>,
     pool: &'a Pool,

@@ -1,11 +1,8 @@
 //! A pooled client while it is attached to a server connection.
 //!
-//! ```text
-//!   forward    passes messages both ways, until something needs attention
-//!   boundary   what happens between transactions: inspection, routing, release
-//!   failure    the server is lost, or cannot take the client's state
-//!   leave      the client is gone
-//! ```
+//! The submodules forward messages in both directions, handle transaction boundaries (inspection,
+//! routing and release), recover from a lost server or a failed state restore, and clean up after
+//! the client disconnects.
 
 mod boundary;
 mod failure;
@@ -35,15 +32,16 @@ use forward::Event;
 
 /// A session is inspected at most this long after it was used, so that it can continue after a failover.
 const INSPECTION_DELAY: Duration = Duration::from_secs(1);
-/// Maximum size of a batch that is kept for being repeated on another connection.
+/// Maximum size in bytes of a batch that is kept for retrying on another connection.
 const REPLAY_MAX: usize = 256 * 1024;
 
 /// How an attachment ends.
 #[derive(Debug)]
 enum End {
-    /// The client goes on without the connection, which an inspection has cleared for others.
+    /// The client continues without the connection, which an inspection has cleared for other
+    /// clients.
     Release,
-    /// The client goes on without the connection, which is unusable.
+    /// The client continues without the connection, which is unusable.
     Discard,
     /// The session ends.
     Session(Failure),
@@ -55,14 +53,14 @@ impl From<Refusal> for End {
     }
 }
 
-/// Where the client is in its work.
+/// The client's position in the cycle of batches and transactions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     /// Between two transactions.
     Idle,
     /// Between two batches of a transaction.
     InTransaction,
-    /// Its next batch has been routed here, and is about to be sent.
+    /// The next batch has been routed to this connection and is about to be sent.
     Cleared,
     /// A batch is unfinished or unanswered.
     Busy,
@@ -77,13 +75,14 @@ pub(super) struct Attachment<'a> {
     exchange: Exchange,
     to_server: Backlog,
     phase: Phase,
-    /// The client's input has to be looked at again.
+    /// The client's buffered input must be examined again.
     has_input: bool,
-    /// The client's next message waits for something else than more input.
+    /// The client's next message is waiting for something other than more input.
     is_blocked: bool,
-    /// The server's buffer has replies that have not been looked at.
+    /// The server's buffer has unprocessed replies.
     has_replies: bool,
-    /// What the client has sent of the current batch, for as long as it could be repeated elsewhere.
+    /// The part of the current batch received so far, kept while it could be retried on another
+    /// connection.
     replay: Option<Vec<u8>>,
     /// The primary is about to stop or is cut off, so no transaction begins.
     is_held: bool,
@@ -97,19 +96,21 @@ pub(super) struct Attachment<'a> {
     awaits_standbys: bool,
     /// The connection is known to be unusable.
     is_broken: bool,
-    /// Since when the session has been used without being inspected.
+    /// When the session was first used after its last inspection.
     uninspected_since: Option<Instant>,
-    /// It is to be inspected at the next transaction boundary.
+    /// The session must be inspected at the next transaction boundary.
     is_inspection_due: bool,
-    /// Until when it keeps the connection through short pauses while others wait.
+    /// End of the time slice in which the client keeps the connection through short pauses while
+    /// others wait.
     slice_end: Instant,
-    /// Until when it keeps the connection through the current pause.
+    /// Time until which the client keeps the connection through the current pause.
     lingers_until: Option<Instant>,
-    /// When the client last did anything; only kept up to date for `idle_in_transaction_timeout`.
+    /// Time of the client's last activity. Maintained only for `idle_in_transaction_timeout`.
     last_activity: Instant,
-    /// The client has disconnected. What it has sent may run until this time.
+    /// Set once the client has disconnected. Requests that it has sent may run until this time.
     leaves_at: Option<Instant>,
-    /// Fires at the earliest of the times above, or before. It is moved back only when it has fired.
+    /// Fires no later than the earliest of the deadlines above. It is postponed only after it has
+    /// fired.
     timer: Pin<Box<Sleep>>,
     timer_deadline: Option<Instant>,
     /// Transactions that the pool's counter does not include yet.
@@ -154,7 +155,7 @@ impl<'a> Attachment<'a> {
         }
     }
 
-    /// Serves the client until it gives the connection up, or until its session ends.
+    /// Serves the client until it releases the connection or its session ends.
     pub(super) async fn run(mut self) -> Result<(), Failure> {
         let mut result = self.attach().await;
         let end = loop {
@@ -195,7 +196,8 @@ impl<'a> Attachment<'a> {
         result
     }
 
-    /// Gives the backend the client's state. Where possible that travels together with the client's first batch.
+    /// Restores the client's session state on the backend, pipelined with the client's first batch
+    /// if possible.
     async fn attach(&mut self) -> Result<(), End> {
         self.mark_uninspected();
         if self.is_held || self.is_over() {
@@ -216,7 +218,7 @@ impl<'a> Attachment<'a> {
         client.open.control.note.backend(Some((server.slot.pool.address.clone(), pid)));
         client.guard.attach(server.epoch);
         client.want_positions(self.port);
-        // The next inspection finds out what holds on this connection.
+        // The next inspection determines the session's mobility on this connection.
         client.session.mobility = Mobility::Free;
         server.backend.parameters_changed = true;
         let handoff = reset::handoff(&client.session, &mut server.backend, previous);
@@ -247,7 +249,7 @@ impl<'a> Attachment<'a> {
             Next::Request => self.clear_batch(false),
             Next::Incomplete | Next::Terminate => {}
         }
-        // A session that listens must not be asked for the connection.
+        // A session with `LISTEN` channels must not be asked to release the connection.
         self.is_inspection_due |= !self.client.session.channels.is_empty();
         match self.phase {
             Phase::Idle => self.finish_transaction().await,
@@ -255,7 +257,8 @@ impl<'a> Attachment<'a> {
         }
     }
 
-    /// Lets the next batch pass. With `may_repeat` it is kept until the client gets a reply.
+    /// Allows the next batch to be sent. With `may_repeat`, it is kept for a retry until the client
+    /// gets a reply.
     fn clear_batch(&mut self, may_repeat: bool) {
         self.client.open.control.note.open(true);
         if self.phase == Phase::Idle {
@@ -278,7 +281,7 @@ impl<'a> Attachment<'a> {
         self.look();
     }
 
-    /// Takes over what is known of the cluster.
+    /// Updates the attachment from the cluster's current routing state.
     fn look(&mut self) {
         let is_needed = self.server.epoch.is_some() && self.uninspected_since.is_some();
         // Before the gate is read: see `Note::needs_primary`.
@@ -287,7 +290,8 @@ impl<'a> Attachment<'a> {
         if self.server.epoch.is_none()
             && let Some(epoch) = now.cluster.led_at(&self.server.slot.pool.address)
         {
-            // The standby has been promoted. What runs there now may write, and ends with this epoch.
+            // The standby has been promoted. Statements there may now write, and the attachment
+            // ends with this epoch.
             (self.server.epoch, self.replay, self.is_movable) = (Some(epoch), None, false);
             self.client.guard.attach(Some(epoch));
             return self.look();
@@ -300,7 +304,7 @@ impl<'a> Attachment<'a> {
         self.server.epoch.is_some_and(|epoch| self.port.place.now().cluster.is_over(epoch))
     }
 
-    /// Whether everything that the client has sent is answered, and the answers are delivered.
+    /// Whether all of the client's requests are answered and the replies delivered.
     fn is_settled(&self) -> bool {
         self.exchange.is_settled()
             && self.to_server.is_empty()
@@ -314,14 +318,14 @@ impl<'a> Attachment<'a> {
         self.phase == Phase::Idle && self.is_settled()
     }
 
-    /// Whether what is outstanding could commit a transaction.
+    /// Whether the outstanding requests could commit a transaction.
     fn may_commit(&self) -> bool {
         self.exchange.is_running()
             && self.exchange.has_executed
             && (self.exchange.status == IDLE || self.client.session.trace.may_commit)
     }
 
-    /// Has the timer fire at this time at the latest.
+    /// Arms the timer to fire no later than `deadline`.
     fn arm(&mut self, deadline: Instant) {
         if self.timer_deadline.is_none_or(|armed| deadline < armed) {
             self.timer_deadline = Some(deadline);
@@ -329,7 +333,7 @@ impl<'a> Attachment<'a> {
         }
     }
 
-    /// Returns whether a deadline has passed, and has the timer fire for it otherwise.
+    /// Returns whether a deadline has passed, and arms the timer for it otherwise.
     fn is_due(&mut self, deadline: Option<Instant>, now: Instant) -> bool {
         deadline.filter(|deadline| *deadline > now).inspect(|deadline| self.arm(*deadline));
         deadline.is_some_and(|deadline| deadline <= now)
@@ -387,7 +391,8 @@ impl<'a> Attachment<'a> {
             canceled?;
         }
         self.look();
-        // What has been answered reaches the client first. The end of that transaction looks again.
+        // Completed replies reach the client first. The epoch is checked again at the end of that
+        // transaction.
         let is_answered = self.phase == Phase::Busy
             && self.exchange.is_settled()
             && self.exchange.status == IDLE
@@ -402,7 +407,8 @@ impl<'a> Attachment<'a> {
         self.offer_barrier().await
     }
 
-    /// Nothing is sent meanwhile, so that a late cancel request cannot hit the next statement.
+    /// Handles a cancel request. Nothing is sent meanwhile, so that a late cancel request cannot
+    /// hit the next statement.
     async fn cancel(&mut self) -> Result<(), Refusal> {
         let may_commit = self.may_commit();
         match &self.server.cancel_key {

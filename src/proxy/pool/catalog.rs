@@ -1,7 +1,8 @@
-//! What the catalogs of a database say about the state that its sessions can have.
+//! Catalog scan that determines which kinds of session state are possible in a database.
 //!
-//! One scan finds the extensions that keep state where no reset can reach it, and the names of the custom settings
-//! that functions, views, policies, defaults and constraints use. It takes no lock on any user table.
+//! One scan finds the extensions that keep state which no reset can clear, and the names of the
+//! custom settings that functions, views, policies, defaults and constraints use. It takes no lock
+//! on any user table.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -165,7 +166,8 @@ impl Catalog {
         }
     }
 
-    /// Whether it can be used for a database with this version, whose last known DDL was at `changed`.
+    /// Checks whether the scan is still valid for catalog `version`, given that the last known DDL
+    /// ran at `changed`.
     pub(super) fn is_current(&self, version: &[u8], changed: Option<Instant>) -> bool {
         self.version == version
             && self.scanned.elapsed() < self.valid_for
@@ -173,7 +175,7 @@ impl Catalog {
     }
 }
 
-/// PL/pgSQL that looks for the connections of an extension that can list them.
+/// Returns PL/pgSQL that checks for remote connections, if the extension can list them.
 fn remote_check(extension: &str, schema: &str) -> Option<String> {
     let check = match extension {
         // The unnamed connection is not listed. An empty command finds it, and does nothing there.

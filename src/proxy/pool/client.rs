@@ -29,19 +29,20 @@ use crate::session::{Port, Spread};
 use crate::sessions::{Open, order};
 use crate::wire::{Wire, farewell};
 
-/// How much of a client's input is read ahead while it cannot be sent, in order to notice a disconnect.
+/// Maximum number of bytes read ahead from a blocked client, in order to notice a disconnect.
 pub(super) const READ_AHEAD: usize = 64 * 1024;
-/// How long what a client has sent just before disconnecting may still take. Then it is canceled or dropped.
+/// Time that requests sent just before a disconnect get to finish. Then they are canceled or
+/// dropped.
 pub(super) const LEAVE_GRACE: Duration = Duration::from_millis(200);
 /// A client whose reads have failed on standbys this often is served by the primary alone.
 const STANDBY_FAILURES_MAX: u8 = 3;
 /// The assumed duration of an inspection, until one has been measured.
 const INITIAL_HANDOFF_COST: Duration = Duration::from_millis(1);
 
-/// What a client's next batch begins with.
+/// State of the client's buffered input at the start of a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Next {
-    /// Not enough of it has arrived.
+    /// Not enough of the next message has arrived.
     Incomplete,
     Request,
     Terminate,
@@ -52,15 +53,16 @@ pub(super) enum Next {
 pub(super) enum Resume {
     /// A read-only transaction at `READ COMMITTED` that has left a standby between two statements.
     ReadOnly,
-    /// The same after an error.
+    /// A transaction that left a standby after an error.
     Failed,
-    /// It was lost with its primary. The client waits for this many ReadyForQuery messages.
+    /// A transaction that was lost with its primary. The client waits for this many ReadyForQuery
+    /// messages.
     Lost(u32),
 }
 
 pub(super) struct Client {
     pub(super) id: u64,
-    /// Its buffer has the input that has not been sent to a server.
+    /// The client connection. Its buffer holds input that has not been sent to a server.
     pub(super) wire: Wire,
     /// Bytes of an ignored message that are still to arrive.
     to_skip: usize,
@@ -70,22 +72,23 @@ pub(super) struct Client {
     pub(super) session: SessionState,
     pub(super) guard: CommitGuard,
     pub(super) resume: Option<Resume>,
-    /// When its latest transaction ended.
+    /// When the client's latest transaction ended.
     pub(super) idle_since: Instant,
     /// When the latest inspection ended. A request that arrives during one is only noticed then.
     pub(super) inspected_at: Instant,
     /// How long the latest inspection took.
     pub(super) handoff_cost: Duration,
-    /// Whether its latest pause between transactions was shorter than a handoff would have been.
+    /// Whether the client's latest pause between transactions was shorter than a handoff would have
+    /// been.
     pub(super) is_eager: bool,
-    /// Number of connections in a row that could not take its state.
+    /// Number of consecutive connections on which restoring the session state failed.
     pub(super) reset_failures: u8,
-    /// What it has seen of the cluster; `None` if no standby ever answers for it.
+    /// The client's read watermark. `None` if its reads never go to a standby.
     pub(super) sight: Option<Arc<Mutex<Sight>>>,
-    /// Its next batch has to run on the primary.
+    /// The next batch must run on the primary.
     pub(super) needs_primary: bool,
     standby_failures: u8,
-    /// When it last asked for the members' LSNs to be followed.
+    /// When the client last requested polling of the members' LSNs.
     wanted_positions: Option<Instant>,
     _membership: Membership,
 }
@@ -132,7 +135,8 @@ pub(crate) async fn serve(wire: Wire, port: &Port, welcome: Welcome) {
 }
 
 impl Client {
-    /// What the client is still to be sent when its session ends.
+    /// Returns the bytes to send to the client when its session ends: pending replies and the final
+    /// error.
     pub(super) fn last_words(&mut self, port: &Port, failure: Failure) -> Vec<u8> {
         let error = match failure {
             Failure::Gone => return Vec::new(),
@@ -147,7 +151,7 @@ impl Client {
         [std::mem::take(&mut self.to_client).left(), &error].concat()
     }
 
-    /// Reads more input. It is an error that the client has disconnected.
+    /// Reads more input. A disconnect is an error.
     pub(super) fn poll_read(
         &mut self,
         cx: &mut Context<'_>,
@@ -158,7 +162,8 @@ impl Client {
         Poll::Ready(Ok(()))
     }
 
-    /// Looks at the input between two batches. Drops Flush and COPY messages, which begin nothing there.
+    /// Examines the input between two batches. Drops Flush and COPY messages, which have no effect
+    /// there.
     pub(super) fn next(&mut self) -> Next {
         let (input, mut at) = (&mut self.wire.rest, 0);
         let next = loop {
@@ -193,7 +198,7 @@ impl Client {
     async fn wait_for_request(&mut self) -> Result<(), Failure> {
         let mut timer = None;
         loop {
-            // A client that listens needs a connection without asking for one.
+            // A client with `LISTEN` channels needs a connection even without a request.
             let needs_server = self.resume.is_some() || !self.session.channels.is_empty();
             match self.next() {
                 Next::Terminate => return Err(Failure::Gone),
@@ -225,7 +230,8 @@ impl Client {
         }
     }
 
-    /// Carries out orders while no server works for the client. Returns whether its request was canceled.
+    /// Handles control signals while no server is working for the client. Returns whether its
+    /// request was canceled.
     async fn obey_while_waiting(&mut self, orders: u8) -> Result<bool, Failure> {
         let is_canceled = orders & (order::CANCEL | order::END) == order::CANCEL
             && self.resume.is_none()
@@ -286,7 +292,7 @@ impl Client {
             });
             let disconnects = async {
                 poll_fn(|cx| {
-                    // The replies to its earlier requests do not wait for the next one.
+                    // Replies to earlier requests are delivered without waiting for the next one.
                     let _ = to_client.flush(&mut wire.stream, cx);
                     BUFFER.with_borrow_mut(|buffer| {
                         while wire.rest.len() < READ_AHEAD {
@@ -325,7 +331,8 @@ impl Client {
         }
     }
 
-    /// Where the next batch can run. `in_transaction` if a read-only transaction is open that can still move.
+    /// Decides where the next batch can run. `in_transaction` means that a movable read-only
+    /// transaction is open.
     pub(super) fn route(&self, port: &Port, in_transaction: bool) -> Route {
         let session = &self.session;
         if port.sharing.as_ref().is_none_or(|sharing| sharing.spread == Spread::Nothing)
@@ -343,13 +350,13 @@ impl Client {
         routing::route(&self.wire.rest, session, in_transaction, &self.connector.group)
     }
 
-    /// Sends the next batch to the primary, because a standby has failed at it.
+    /// Routes the next batch to the primary, because it failed on a standby.
     pub(super) fn note_standby_failure(&mut self) {
         (self.needs_primary, self.standby_failures) =
             (true, self.standby_failures.saturating_add(1));
     }
 
-    /// Has the members' LSNs followed, for the choice of a standby.
+    /// Requests polling of the members' LSNs, which the choice of a standby needs.
     pub(super) fn want_positions(&mut self, port: &Port) {
         if self.sight.is_none() || self.wanted_positions.is_some_and(|at| at.elapsed() <= WANT) {
             return;
@@ -365,7 +372,8 @@ impl Client {
         port.place.positions.want(&class.start, keys, may_connect);
     }
 
-    /// The standbys that have not replayed everything that the client has seen; `None` if none has.
+    /// Returns the standbys that have not replayed everything that the client has seen, or `None`
+    /// if all of them lag.
     pub(super) async fn lagging_standbys(&mut self, port: &Port) -> Option<Vec<String>> {
         self.want_positions(port);
         too_old(&port.place, self.sight.as_ref()?).await
@@ -397,7 +405,8 @@ impl Client {
     }
 }
 
-/// The error for `client_idle_timeout_ms`, in the words of PostgreSQL's `idle_session_timeout`.
+/// Returns the error for `client_idle_timeout_ms`, worded like PostgreSQL's for
+/// `idle_session_timeout`.
 pub(super) fn idle_timeout() -> Refusal {
     let message = "terminating connection due to idle-session timeout".to_owned();
     Refusal {

@@ -14,13 +14,13 @@ use crate::login::Failure;
 use crate::scram::Keys;
 use crate::session::{Port, nobody};
 
-/// Pause before a primary that was not available is tried again.
+/// Delay before retrying an unavailable primary.
 pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 /// How long a client whose login was refused waits for an existing connection before it tries again.
 const LOGIN_BACKOFF: Duration = Duration::from_secs(1);
 /// How long a read waits for a connection to a standby to be released. Then the primary answers it.
 const STANDBY_WAIT: Duration = Duration::from_millis(50);
-/// The same, including the time for opening a connection.
+/// Timeout for obtaining a standby connection, including the time to open one.
 const STANDBY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Number of members for which a client remembers its previous connection.
 const POOLS_MAX: usize = 8;
@@ -43,9 +43,10 @@ pub(super) struct Connector {
     pub(super) group: Arc<Group>,
     pub(super) class: Arc<Class>,
     pub(super) keys: Keys,
-    /// The pools that it has used, each with the slot that it had there last.
+    /// The pools that the client has used, each with its last slot there.
     used: Vec<(Arc<Pool>, Option<u64>)>,
-    /// A connection that another client has used could not take its state.
+    /// Set when the session state could not be restored on a connection that another client had
+    /// used.
     pub(super) needs_unused: bool,
 }
 
@@ -73,7 +74,8 @@ impl Connector {
         known.is_some_and(|(_, previous)| std::mem::replace(previous, id) == id)
     }
 
-    /// A connection to the primary, as soon as there is one. The time during a pause does not count.
+    /// Waits for a connection to the primary. Time during a database pause does not count toward
+    /// the timeout.
     pub(super) async fn primary(&mut self, port: &Port) -> Result<Box<Server>, Failure> {
         let (pools, group) = (self.pools.clone(), self.group.clone());
         loop {

@@ -69,7 +69,7 @@ struct CopyIn {
     is_done: bool,
 }
 
-/// What command tags have shown since the caller last looked.
+/// Effects seen in command tags since the caller last cleared them.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct Observed {
     /// A command may have changed functions, views or policies.
@@ -90,7 +90,7 @@ struct Remainder {
 }
 
 impl Remainder {
-    /// Passes on or drops what belongs to it, and returns how many bytes that was.
+    /// Forwards or drops the bytes of `input` that belong to the message, and returns their number.
     fn advance(&mut self, input: &[u8], out: &mut Vec<u8>) -> usize {
         let count = self.bytes.min(input.len());
         self.bytes -= count;
@@ -101,7 +101,7 @@ impl Remainder {
     }
 }
 
-/// See the module documentation.
+/// Protocol state between one client and one server connection.
 #[derive(Debug)]
 pub(super) struct Exchange {
     pending: VecDeque<Request>,
@@ -116,13 +116,14 @@ pub(super) struct Exchange {
     copy: Option<CopyIn>,
     /// After a failed COPY: the number of ReadyForQuery messages so far, until the proxy's Close is answered.
     resync: Option<usize>,
-    /// That Close is still to be sent. It has to wait for the end of the current CopyData message.
+    /// The Close for resynchronization is still to be sent. It has to wait for the end of the
+    /// current CopyData message.
     resync_due: bool,
     /// Number of commands of the pipelined reset that have not completed.
     pub(super) resetting: usize,
     /// Statements are being loaded for the client's next message, which waits.
     is_loading: bool,
-    /// A statement that was loaded has other result columns than before.
+    /// A reloaded statement whose result columns have changed.
     stale: Option<Name>,
     /// The backend's unnamed statement is the client's.
     has_unnamed: bool,

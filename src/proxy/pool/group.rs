@@ -1,4 +1,4 @@
-//! What the pooled clients of one user and database have in common, on all members of a cluster.
+//! State shared by the pooled clients of one user and database, across all members of a cluster.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};

@@ -1,7 +1,8 @@
-//! Asks a backend what its session holds.
+//! Session inspection: queries a backend for its session state.
 //!
-//! No connection passes to another client without this. It does not matter how the state got there: a trigger, a view
-//! or a default leaves the same traces as a statement. The usual case takes one round trip, for a summary row.
+//! No connection passes to another client without an inspection. It does not matter how the state
+//! was created: a trigger, a view or a default leaves the same traces as a statement. The usual
+//! case takes one round trip, for a summary row.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher as _};
@@ -27,7 +28,7 @@ const DIGESTS_MAX: usize = 4;
 const WATCHED_SETTINGS: &str = "SELECT name FROM pg_catalog.pg_show_all_settings() \
     WHERE context OPERATOR(pg_catalog.=) 'user' OR name OPERATOR(pg_catalog.=) 'session_replication_role'";
 
-/// `{watched}` stands for an array of those names.
+/// The summary query. `{watched}` stands for an array of the watched setting names.
 const SUMMARY: &str = "SELECT \
     (SELECT pg_catalog.string_agg(pg_catalog.current_setting(n, true), E'\\n') \
        FROM (SELECT pg_catalog.unnest({watched}::pg_catalog.text[])) s(n)), \
@@ -192,7 +193,8 @@ impl Inspection<'_> {
         let listed = batch.execute(prepared, Internal::Once, WATCHED_SETTINGS, &[]);
         let results = self.commit(batch).await?;
         let names = results.rows(listed).iter().map(|row| String::from_utf8_lossy(column(row, 0)));
-        // Which libraries are loaded differs between backends, and so would the digests.
+        // Exclude library settings: the loaded libraries differ between backends, and so would the
+        // digests.
         let is_builtin = |name: &str| !name.contains('.') && !TRANSACTION_SETTINGS.contains(&name);
         let names: Vec<_> = names.filter(|name| is_builtin(name)).collect();
         let sql = SUMMARY.replace("{watched}", &literal(&format!("{{{}}}", names.join(","))));
@@ -220,7 +222,8 @@ impl Inspection<'_> {
         Ok(scanned)
     }
 
-    /// Reads what the summary shows to exist or to have changed. Returns a reason to pin the session.
+    /// Fetches the details of state that the summary shows as present or changed. Returns a reason
+    /// to pin the session, if any.
     async fn details(
         &mut self,
         summary: &Results,
@@ -321,7 +324,7 @@ impl Inspection<'_> {
         })
     }
 
-    /// Takes over what SQL commands have done to the prepared statements.
+    /// Synchronizes the session's prepared statements with changes made by SQL commands.
     async fn update_statements(
         &mut self,
         results: &Results,

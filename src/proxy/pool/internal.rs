@@ -39,24 +39,24 @@ pub(super) enum Internal {
     Once,
 }
 
-/// The beginning of their names.
+/// Name prefix of the proxy's prepared statements.
 pub(super) const NAME_PREFIX: &str = "quorate_proxy_";
 
 fn name(number: u32) -> String {
     format!("{NAME_PREFIX}{number}")
 }
 
-/// Which of them a backend has, as bit sets.
+/// Bit sets of the internal statements that are prepared on a backend.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct Prepared {
-    /// The name may be taken.
+    /// Statements whose name may be in use.
     present: u32,
-    /// The statement is known to be there.
+    /// Statements known to be prepared.
     usable: u32,
 }
 
 impl Prepared {
-    /// Has each statement prepared again before its next use.
+    /// Forces each statement to be prepared again before its next use.
     pub(super) fn distrust(&mut self) {
         self.usable = 0;
     }
@@ -135,7 +135,7 @@ impl Batch {
 pub(super) struct Results {
     /// The rows of each command.
     commands: Vec<Vec<Row>>,
-    /// The bodies of ParameterDescription and of RowDescription or NoData, in turns.
+    /// The bodies of ParameterDescription and of RowDescription or NoData, alternating.
     pub(super) descriptions: Vec<Vec<u8>>,
     /// The texts of notices.
     pub(super) notices: Vec<String>,

@@ -28,7 +28,8 @@ use crate::sessions::{Connected, Open, lock};
 use crate::state::literal;
 use crate::wire::Wire;
 
-/// How long a login can stand in for others. This bounds the effect of what no catalog shows.
+/// How long a cached login can stand in for others. This bounds the effect of changes that no
+/// catalog shows.
 const TICKET_LIFETIME: Duration = Duration::from_secs(60);
 /// Maximum number of tickets per user and database, each for another startup message.
 const TICKETS_MAX: usize = 16;
@@ -68,7 +69,7 @@ impl Admission {
     }
 }
 
-/// An admission that can be reused while the facts are the same.
+/// A cached login outcome, reusable while the login facts are unchanged.
 #[derive(Debug)]
 pub(super) struct Ticket {
     admission: Admission,
@@ -175,7 +176,8 @@ async fn greet(
     Ok(Welcome { class, keys, open, membership, session })
 }
 
-/// The value that PostgreSQL makes of an `application_name`. It is ASCII, and so valid in every client encoding.
+/// Sanitizes an `application_name` as PostgreSQL does. The result is ASCII, and so valid in every
+/// client encoding.
 fn clean_application_name(name: &[u8], major_version: u32) -> Vec<u8> {
     let clean = |byte: &u8| match byte {
         b' '..=b'~' => vec![*byte],
@@ -239,7 +241,8 @@ async fn admit_at(
             .map(|t| t.admission.clone())
     };
     let mut facts = login_facts(port, group, target.keys).await;
-    // While there is room, each client brings a connection along. Later its password may not work any more.
+    // While the pool has capacity, each login opens a connection. Later the client's password may
+    // no longer work.
     let slot = pools.reserve(pool);
     if let Some(earlier) =
         facts.as_ref().filter(|facts| facts.may_lag && slot.is_none()).and_then(find)

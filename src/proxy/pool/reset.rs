@@ -1,19 +1,20 @@
-//! Turns a backend's session into that of another client.
+//! Resets a backend's session and restores another client's state on it.
 //!
-//! [`super::inspect`] has shown that the previous client left nothing that a reset cannot remove. The reset itself is
-//! unconditional: it does not depend on what the proxy believes the previous client has set.
+//! [`super::inspect`] has shown that the previous client left nothing that a reset cannot remove.
+//! The reset itself is unconditional: it does not depend on what the proxy believes the previous
+//! client has set.
 
 use super::internal::{Batch, Internal};
 use super::session_state::{BackendState, SessionState};
 use super::statements::Loaded;
 use crate::state::identifier;
 
-/// Who has used a backend last.
+/// The last user of a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Previous {
     Nobody,
-    /// The same client, which has not used another connection to this member since. Its statements and sequence
-    /// values are still current.
+    /// The client being attached, if it has used no other connection to this member since. Its
+    /// statements and sequence values are still current.
     SameClient,
     OtherClient,
 }
@@ -58,7 +59,8 @@ pub(super) fn handoff(
     }
     if previous == Previous::OtherClient {
         batch.execute(prepared, Internal::DiscardSequences, "DISCARD SEQUENCES", &[]);
-        // PL/pgSQL keeps the constants in its plans as the previous client's settings had it read them.
+        // Cached PL/pgSQL plans contain constants that were parsed under the previous client's
+        // settings.
         if std::mem::take(&mut backend.has_mixed_plans)
             || backend.parameters.affecting_constants(Some(&session.parameters)).next().is_some()
         {

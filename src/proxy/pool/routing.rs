@@ -1,7 +1,8 @@
-//! Decides whether a standby would answer a batch as the primary does.
+//! Read/write splitting: decides whether a standby would answer a batch as the primary does.
 //!
-//! The text has to be a plain query ([`crate::reads`]), and every name in it has to pass a check in the catalogs.
-//! That check follows views, inheritance and row security policies down to the tables and functions that they use.
+//! The text has to be a plain query ([`crate::reads`]), and every name in it has to pass a check in
+//! the catalogs. That check follows views, inheritance and row security policies down to the tables
+//! and functions that they use.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -21,10 +22,11 @@ use super::statements::significant;
 use crate::reads::{self, Reads};
 use crate::sessions::lock;
 
-/// Verdicts are checked again after this time, or after [`REFRESH_FACTOR`] times the duration of the check.
+/// Cached results are checked again after this time, or after [`REFRESH_FACTOR`] times the duration
+/// of the check if that is longer.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const REFRESH_FACTOR: u32 = 50;
-/// Maximum number of names that are remembered.
+/// Maximum number of cached names.
 const VERDICTS_MAX: usize = 10_000;
 
 /// Returns the names among `$1` that only the primary can answer for: sequences, unlogged and foreign tables, system
@@ -54,7 +56,7 @@ UNION SELECT proname FROM pg_proc JOIN wanted ON proname = name WHERE oid >= 163
 
 pub(super) type Names = Vec<Box<[u8]>>;
 
-/// Whether each name that has been checked is fit for a standby.
+/// Cache of whether each checked name is safe to use on a standby.
 #[derive(Debug, Default)]
 pub(super) struct Verdicts {
     is_fit: BTreeMap<Box<[u8]>, bool>,
@@ -70,11 +72,11 @@ impl Verdicts {
     }
 }
 
-/// Where a batch can run.
+/// Routing decision for a batch.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Route {
     Primary,
-    /// It executes nothing, or only ends the transaction.
+    /// The batch executes nothing, or only ends the transaction.
     Anywhere,
     /// On a standby, provided that these names pass [`check`].
     Standby(Names),
@@ -106,7 +108,8 @@ pub(super) fn route(
     Route::Standby(unchecked)
 }
 
-/// Whether a batch reads anything; `None` if its text is not fit for a standby, or it has not arrived in full.
+/// Returns whether a batch reads anything. `None` if its text is not safe for a standby, or it has
+/// not arrived in full.
 fn classify<'a>(
     mut input: &'a [u8],
     session: &'a SessionState,
@@ -166,7 +169,8 @@ fn classify<'a>(
     }
 }
 
-/// Looks names up in the catalogs, and returns whether all are fit for a standby. The caller sets the deadline.
+/// Looks names up in the catalogs, and returns whether all are safe for a standby. The caller sets
+/// the deadline.
 pub(super) async fn check(
     server: &mut Server,
     group: &Group,

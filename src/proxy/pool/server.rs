@@ -23,12 +23,14 @@ use crate::reach::Reach;
 use crate::scram::Keys;
 use crate::wire::Wire;
 
-/// Deadline for opening a connection.
+/// Timeout for opening a connection.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a connection that was idle still counts while its backend exits.
+/// Maximum time for which a closed idle connection still counts against the limits while its
+/// backend exits.
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a login has fixed for the life of the session, as the session itself sees it.
+/// Query for the properties that a login fixes for the life of the session, as the session itself
+/// sees them.
 const IDENTITY: &str = "SELECT concat(usesysid, '/', datid), \
     concat(current_setting('is_superuser'), ARRAY(SELECT setconfig::text FROM pg_db_role_setting \
       WHERE setrole IN (0, usesysid) AND setdatabase IN (0, datid) ORDER BY setdatabase, setrole)), \
@@ -47,7 +49,7 @@ pub(super) struct Class {
     defaults: Vec<u8>,
 }
 
-/// What a new session says about itself.
+/// Properties that a new session reports about itself.
 #[derive(Debug)]
 pub(super) struct Identity {
     pub(super) class: Arc<Class>,
@@ -59,7 +61,7 @@ pub(super) struct Identity {
 }
 
 impl Identity {
-    /// Asks a new session. The caller sets the deadline.
+    /// Queries a new session. The caller sets the deadline.
     pub(super) async fn of(
         wire: &mut Wire,
         backend: &mut BackendState,
@@ -91,7 +93,7 @@ impl Identity {
     }
 }
 
-/// Where to connect, and as whom.
+/// Address and credentials for opening a server connection.
 #[derive(Clone, Copy)]
 pub(super) struct Target<'a> {
     pub(super) reach: &'a Reach,
@@ -128,7 +130,7 @@ impl NewSession {
         timeout(OPEN_TIMEOUT, open).await.unwrap_or_else(|_| Err(timed_out()))
     }
 
-    /// Takes over a login. The caller sets the deadline.
+    /// Wraps an authenticated connection and queries its identity. The caller sets the deadline.
     pub(super) async fn of(mut entered: Entered, start: &Arc<Start>) -> Result<Self, Failure> {
         let parameters = Parameters::from_messages(&entered.greeting);
         let default_application = parameters.get(APPLICATION_NAME).to_vec();
@@ -207,8 +209,8 @@ impl Server {
         })
     }
 
-    /// Takes a free connection over on this thread. `None` if it has been closed, or has sent anything but a notice
-    /// or a parameter: no reply is ever left for the next client.
+    /// Moves a free connection to this thread. Returns `None` if it has been closed, or has sent
+    /// anything but a notice or ParameterStatus, so that no stale reply reaches the next client.
     pub(super) async fn take_over(mut self: Box<Self>) -> Option<Box<Self>> {
         let here = thread::current().id();
         if self.home != here && !self.wire.stream.is_encrypted() {

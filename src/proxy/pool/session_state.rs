@@ -1,4 +1,5 @@
-//! What the proxy knows of a client's session, and of the backend that currently serves it.
+//! The proxy's record of a pooled client's session state, and of the backend that currently serves
+//! it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,12 +12,13 @@ use crate::touch::Trace;
 /// Whether a session can leave its server connection.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) enum Mobility {
-    /// It can.
+    /// The session can move to any connection.
     #[default]
     Free,
-    /// It keeps the connection, but continues on the next primary if the connection is lost.
+    /// The session keeps its connection, but continues on the next primary if the connection is
+    /// lost.
     Sticky,
-    /// It keeps the connection and ends with it, for this reason.
+    /// The session keeps its connection and ends with it, for this reason.
     Pinned(String),
 }
 
@@ -62,7 +64,8 @@ pub(super) struct SessionState {
     pub(super) mobility: Mobility,
     /// Hashes of all setting values that are known to agree with `settings`, one per member.
     pub(super) digests: Vec<u64>,
-    /// It has asked for `lastval` or `currval` of an earlier transaction. No other connection could answer that.
+    /// The session has called `lastval` or `currval` for an earlier transaction, which no other
+    /// connection could answer.
     pub(super) needs_sequences: bool,
 }
 
@@ -85,17 +88,18 @@ impl SessionState {
     }
 }
 
-/// What a backend has, as far as the protocol shows it.
+/// State of a backend, as far as the protocol shows it.
 #[derive(Debug, Default)]
 pub(super) struct BackendState {
-    /// The named statements of its latest client.
+    /// The named statements of the backend's latest client.
     pub(super) statements: BTreeMap<Box<[u8]>, Loaded>,
     /// The proxy's own statements.
     pub(super) internal: Prepared,
     pub(super) parameters: Parameters,
     /// Whether `parameters` may differ from what the client was told.
     pub(super) parameters_changed: bool,
-    /// Its client has changed how constants are read, so the plans of functions may have been made either way.
+    /// The client has changed settings that affect how constants are parsed, so cached function
+    /// plans may reflect either value.
     pub(super) has_mixed_plans: bool,
     /// The `application_name` that `RESET` returns to on this backend.
     pub(super) default_application: Vec<u8>,

@@ -1,4 +1,5 @@
-//! A server connection's place in its pool's count, and the state that its client shares with the allocator.
+//! Pool slots: a server connection's entry in its pool's count, and the state that its client
+//! shares with the allocator.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -10,21 +11,21 @@ use tokio::time::Instant;
 use super::allocator::{Pool, Pools};
 use super::server::Class;
 
-/// What a slot's connection is doing.
+/// Usage state of a slot's connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum Usage {
-    /// It is being opened or used, or its client is expected back in a moment.
+    /// Being opened or used, or its client is expected back in a moment.
     Active,
-    /// Its client is between transactions. The allocator may ask for it.
+    /// The client is between transactions. The allocator may reclaim the connection.
     Idle,
-    /// It is about to become free or to be closed.
+    /// About to become free or to be closed.
     Releasing,
-    /// Its backend is exiting.
+    /// The backend is exiting.
     Closing,
-    /// Its client cannot give it up.
+    /// The client cannot release the connection.
     Pinned,
-    /// It is in the pool's free list.
+    /// In the pool's free list.
     Free,
 }
 
@@ -92,7 +93,7 @@ impl Status {
         was_idle
     }
 
-    /// Has the connection closed as soon as its client can do without it.
+    /// Marks the connection to be closed as soon as its client no longer needs it.
     pub(super) fn retire(&self) {
         self.is_retired.store(true, Ordering::SeqCst);
         self.request_release();
@@ -102,7 +103,8 @@ impl Status {
         self.is_retired.load(Ordering::SeqCst)
     }
 
-    /// Whether the client is to release the connection. Otherwise its task is woken when it is.
+    /// Checks whether the client must release the connection, and registers its task to be woken
+    /// when it must.
     pub(super) fn poll_release(&self, cx: &Context<'_>) -> bool {
         self.waker.register(cx.waker());
         self.usage() == Usage::Releasing

@@ -1,4 +1,5 @@
-//! Splits a client's startup message into what its server connections start with, and what is its own.
+//! Splits a client's startup message into the part that pooled server connections share and the
+//! part specific to the client.
 
 use std::sync::Arc;
 
@@ -18,9 +19,10 @@ pub(crate) struct Startup {
     pub(crate) start: Arc<Start>,
     /// The client's `application_name`.
     pub(crate) application: Option<Vec<u8>>,
-    /// NegotiateProtocolVersion, if the client has asked for more than there is.
+    /// NegotiateProtocolVersion, if the client requested an unsupported version or option.
+    /// Otherwise empty.
     pub(crate) version: Vec<u8>,
-    /// Length of the secret in its cancel key.
+    /// Length of the secret in the client's cancel key.
     pub(crate) secret_bytes: usize,
 }
 
@@ -38,7 +40,7 @@ impl Startup {
                 _ => pairs.push((name, value)),
             }
         }
-        // The order of the parameters must not keep clients apart.
+        // Parameter order must not keep clients from sharing connections.
         pairs.sort_unstable();
         let pairs = pairs.into_iter().flat_map(|(name, value)| [name, b"\0", value, b"\0"]);
         let body =

@@ -40,9 +40,9 @@ pub(super) struct Source {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Constants {
     None,
-    /// It has string constants, which are read according to the session's settings.
+    /// String constants, which are parsed according to the session's settings.
     Strings,
-    /// It has a constant such as `'now'`.
+    /// A constant such as `'now'`.
     RelativeTime,
 }
 
@@ -127,7 +127,7 @@ pub(super) fn references(text: &[u8], effect: Effect) -> Vec<Reference> {
     found
 }
 
-/// What the server said of a statement when it was first prepared.
+/// The server's description of a statement when it was first prepared.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Description {
     /// The body of ParameterDescription, which has the layout of the types in Parse.
@@ -174,7 +174,8 @@ impl Statement {
         message(frontend::PARSE, &[name, b"\0", text, b"\0", types].concat())
     }
 
-    /// Two queries that put the settings of its first Parse in force and take them back again, if that is necessary.
+    /// Returns two queries that apply the settings of the statement's first Parse and revert them,
+    /// if that is necessary.
     pub(super) fn settings_swap(&self, current: Option<&Parameters>) -> Option<[String; 2]> {
         let (mut apply, mut revert) = (Vec::new(), Vec::new());
         let has_strings = self.source.constants() != Constants::None;
@@ -207,7 +208,7 @@ type Change = (Box<[u8]>, Option<Statement>);
 #[derive(Debug, Default)]
 pub(super) struct Statements {
     by_name: BTreeMap<Box<[u8]>, Statement>,
-    /// The previous values of what has changed since [`Self::checkpoint`].
+    /// Undo log of the changes since [`Self::checkpoint`].
     undo: Option<Vec<Change>>,
 }
 
@@ -263,7 +264,7 @@ impl Statements {
     }
 }
 
-/// What a server connection has under one of its client's statement names.
+/// The kind of statement that a server connection has under one of its client's statement names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Loaded {
     /// The statement with this [`Statement::id`].

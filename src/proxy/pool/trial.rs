@@ -1,12 +1,14 @@
-//! A pooled client's exchange with its server, without the sockets: see [`crate::trial`].
+//! Fuzzing entry point that runs a pooled client's protocol exchange without sockets. See
+//! [`crate::trial`].
 
 use super::exchange::{Exchange, Stop};
 use super::session_state::{BackendState, SessionState};
 pub(crate) use super::startup::Startup;
 use quorate_pgwire::frames;
 
-/// What a client receives for `input`, which both sides deliver in pieces of the given size. `connect` makes a server.
-/// With `moves`, the client gets another server after each batch. `None` if the input breaks the protocol.
+/// Returns the bytes that a client receives for `input`, which both sides deliver in chunks of the
+/// given size. `connect` creates a server. With `moves`, the client gets another server after each
+/// batch. `None` if the input violates the protocol.
 pub(crate) fn exchange<S: FnMut(&[u8]) -> Vec<u8>>(
     mut input: &[u8],
     piece: usize,

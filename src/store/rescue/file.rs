@@ -1,4 +1,4 @@
-//! A snapshot of the agreed state, as a file.
+//! Snapshot files of the committed control plane state.
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -16,60 +16,46 @@ use quorate_types::WallMillis;
 
 const KIND: &str = "snapshot";
 
-/// The agreed state, and what it is the state of. It holds the whole specification with
-/// its history, so whatever secret is in there: parameters, HBA options. It is kept like one.
+/// The committed state and its origin. Contains the whole cluster configuration and its history,
+/// including any secrets in parameters or HBA options, so it is stored like a secret.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Saved {
     /// Name of the control plane.
     pub control_plane: String,
-    /// Of which generation.
     pub generation: Generation,
-    /// The node whose view it is.
+    /// The node that took the snapshot.
     pub node: String,
-    /// Whether that was the leader, which confirmed that it is. Else the state may be older.
+    /// Whether that node was the leader and confirmed its leadership. Otherwise the state may be
+    /// stale.
     pub from_leader: bool,
-    /// When, by that node's wall clock.
+    /// When the snapshot was taken, by that node's wall clock.
     pub at: WallMillis,
-    /// Raft term of the last entry in it.
+    /// Raft term of the last included entry.
     pub term: u64,
-    /// Log index of the last entry in it.
+    /// Raft log index of the last included entry.
     pub index: u64,
-    /// The controllers of the group.
     pub controllers: Vec<Controller>,
-    /// The state.
     pub state: ControlState,
 }
 
-/// Why a file was not read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
-    /// Reading or writing.
     #[error("{path}: {source}")]
-    Io {
-        /// Which file.
-        path: PathBuf,
-        /// What the system says.
-        source: io::Error,
-    },
-    /// Its content.
+    Io { path: PathBuf, source: io::Error },
+    /// The file's content is invalid.
     #[error("{path}: {source}")]
-    Content {
-        /// Which file.
-        path: PathBuf,
-        /// What is wrong.
-        source: SealError,
-    },
+    Content { path: PathBuf, source: SealError },
 }
 
 impl Saved {
-    /// The content of the file.
+    /// Returns the file content.
     pub fn encode(&self) -> Result<Vec<u8>, SealError> {
         let first = self.state.level.is_first();
         let version = if first { sealed::VERSION } else { sealed::VERSION_OF_LEVELS };
         sealed::seal((KIND, version), self)
     }
 
-    /// Reads the content of a file.
+    /// Parses file content. Rejects a state of an unsupported feature level.
     pub fn decode(bytes: &[u8]) -> Result<Self, SealError> {
         let saved: Self = sealed::unseal(KIND, bytes)?;
         let (level, known) = (saved.state.level, Level::KNOWN);
@@ -83,14 +69,14 @@ impl Saved {
         Ok(saved)
     }
 
-    /// Reads a file.
+    /// Reads and parses a snapshot file.
     pub fn load(path: &Path) -> Result<Self, FileError> {
         let content = |source| FileError::Content { path: path.to_owned(), source };
         Self::decode(&read(path)?).map_err(content)
     }
 }
 
-/// Reads a file whose size is bounded.
+/// Reads a file, up to the size limit.
 pub fn read(path: &Path) -> Result<Vec<u8>, FileError> {
     let io = |source| FileError::Io { path: path.to_owned(), source };
     let mut bytes = Vec::new();
@@ -102,7 +88,7 @@ pub fn read(path: &Path) -> Result<Vec<u8>, FileError> {
     Ok(bytes)
 }
 
-/// Writes a file that only its owner reads, whole or not at all. One that is there is not replaced.
+/// Atomically creates a file that only its owner can read. Fails if it exists.
 pub fn write(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
     let io = |source| FileError::Io { path: path.to_owned(), source };
     let mut name = path.file_name().unwrap_or_default().to_owned();
@@ -113,7 +99,7 @@ pub fn write(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
             fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&part)?;
         file.write_all(bytes)?;
         file.sync_all()?;
-        // Unlike a rename it fails where the name is taken.
+        // Unlike a rename, a hard link fails if the target exists.
         fs::hard_link(&part, path)?;
         let dir = path.parent().filter(|p| !p.as_os_str().is_empty());
         fs::File::open(dir.unwrap_or(Path::new(".")))?.sync_all()

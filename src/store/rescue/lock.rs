@@ -1,4 +1,4 @@
-//! One process a data directory.
+//! Exclusive lock on a node's data directory.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write as _;
@@ -7,31 +7,24 @@ use std::path::{Path, PathBuf};
 
 use nix::fcntl::{Flock, FlockArg};
 
-/// Why a data directory was not locked.
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
-    /// Another process holds it.
     #[error(
         "{path} is locked: another hanode, or a tool, works on this data directory (process {pid})"
     )]
     Held {
-        /// The lock.
+        /// The lock file.
         path: PathBuf,
-        /// The other process, as it wrote it down.
+        /// The holder's PID, as recorded in the lock file.
         pid: String,
     },
-    /// The file cannot be used.
+    /// The lock file cannot be opened or written.
     #[error("{path}: {source}")]
-    Path {
-        /// Which.
-        path: PathBuf,
-        /// What the system says.
-        source: std::io::Error,
-    },
+    Path { path: PathBuf, source: std::io::Error },
 }
 
-/// Locks the data directory of a node, for its daemon or for a tool that works on it. The lock ends
-/// with the process, however that ends.
+/// Locks a node's data directory for the daemon or an offline tool. The lock is released when the
+/// process exits, even on a crash.
 pub fn lock(data_dir: &Path) -> Result<Flock<File>, LockError> {
     let path = data_dir.join("hanode.pid");
     let error = |source| LockError::Path { path: path.clone(), source };

@@ -1,4 +1,4 @@
-//! The receipt of a retired controller: the proof that its store never votes or leads again.
+//! The receipt of a retired controller, which proves that its store never votes or leads again.
 
 use std::collections::BTreeSet;
 
@@ -14,32 +14,32 @@ use super::sealed::{self, SealError};
 
 const KIND: &str = "receipt";
 
-/// What `hactl retire` prints.
+/// The output of `hactl retire`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Receipt {
     /// Name of the control plane.
     pub control_plane: String,
-    /// Of which generation it was a controller.
+    /// The generation that the controller belonged to.
     pub generation: Generation,
-    /// Its number.
+    /// Node ID of the controller.
     pub id: u64,
-    /// Its node's name.
+    /// Node name of the controller.
     pub node: String,
-    /// The identity of its store.
     pub store: StoreId,
-    /// The highest term that it has voted in.
+    /// Highest term voted in.
     pub vote_term: u64,
-    /// Term and index of its last log entry.
+    /// Term and index of the last log entry.
     pub last: (u64, u64),
-    /// For whose recovery: it proves nothing to another. None by versions that did not ask.
+    /// The only controller for whose recovery the receipt is valid. `None` in receipts from older
+    /// versions.
     #[serde(default)]
     pub beneficiary: Option<Beneficiary>,
-    /// When it was retired, by that machine's wall clock.
+    /// When the store was retired, by that machine's wall clock.
     pub at: WallMillis,
 }
 
 impl Receipt {
-    /// The controller of this name, for whose recovery the store can be retired.
+    /// Looks up the voter `name` as the controller for whose recovery this store is to be retired.
     pub fn beneficiary(contents: &Contents, name: &str) -> Result<Beneficiary, Refusal> {
         let voters: BTreeSet<u64> = contents.voters.iter().flatten().copied().collect();
         let others = || contents.nodes.iter().filter(|(id, _)| voters.contains(id));
@@ -53,7 +53,7 @@ impl Receipt {
         }
     }
 
-    /// The receipt of this store, which is retired for `beneficiary`.
+    /// Creates the receipt of a store that is retired for `beneficiary`.
     pub fn of(contents: &Contents, beneficiary: Beneficiary, at: WallMillis) -> Self {
         let peer = contents.nodes.get(&contents.node_id);
         Self {
@@ -69,12 +69,10 @@ impl Receipt {
         }
     }
 
-    /// Its text.
     pub fn encode(&self) -> Result<Vec<u8>, SealError> {
         sealed::seal((KIND, sealed::VERSION), self)
     }
 
-    /// Reads its text.
     pub fn decode(bytes: &[u8]) -> Result<Self, SealError> {
         sealed::unseal(KIND, bytes)
     }

@@ -1,10 +1,10 @@
-//! A new generation from the store of a controller that is left.
+//! Plans a new generation from the store of a surviving controller.
 //!
-//! Owns the rules of who may begin one. Every other voter of the old group is accounted for: its
-//! store is retired, by a receipt, or the operator states that its machine is off for ever. With
-//! receipts of a majority, this node counted, the newest state is among them, and nobody can ever
-//! commit anything in the old group again, whoever is alive. Without them the statement carries
-//! both, and the state is in doubt.
+//! Every other voter of the old group must be accounted for: either a receipt shows that its store
+//! is retired, or the operator states that its machine is permanently off. With receipts from a
+//! majority, counting this node, the newest state is among them and the old group can never commit
+//! again, whichever nodes are alive. Without such a majority both guarantees rest on the operator's
+//! statement, and the state is in doubt.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,118 +20,87 @@ use quorate_types::WallMillis;
 use super::generation_after;
 use super::receipt::Receipt;
 
-/// What the operator says.
+/// The operator's assertions for a recovery.
 #[derive(Debug, Clone, Default)]
 pub struct Statement {
     /// Receipts of retired controllers.
     pub receipts: Vec<Receipt>,
-    /// Names of nodes whose machine is off for ever.
+    /// Names of nodes whose machines are permanently off.
     pub lost: Vec<String>,
-    /// Whether there are no other members than those that the state names.
+    /// Whether the state lists all members that exist.
     pub members_complete: bool,
-    /// Who says so.
+    /// The operator's name.
     pub by: String,
-    /// When.
+    /// Time of the statement.
     pub at: WallMillis,
 }
 
-/// Why no generation is begun. Nothing was changed.
+/// Why a recovery was refused. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// The store is of an old generation.
     #[error(
         "this store is of generation {own}, and generation {by} of the control plane exists: it was \
          recovered elsewhere already"
     )]
-    Superseded {
-        /// Its own.
-        own: Generation,
-        /// The one that exists.
-        by: Generation,
-    },
-    /// Its group has taken it out, and goes on without it.
+    Superseded { own: Generation, by: Generation },
     #[error(
         "node {node} was removed from its group, which goes on without it: nothing is recovered from \
          a store that the group does not know any more. The controllers that were left are among {}",
         .others.join(", ")
     )]
     Removed {
-        /// The node.
         node: String,
-        /// The others of the group, by its own log.
+        /// The other nodes of the group, according to this store's log.
         others: Vec<String>,
     },
-    /// The node does not vote.
     #[error("node {0} is no voter of its group by its own log: recover on another controller")]
     NotAVoter(String),
-    /// A name that nobody has.
     #[error("no node is named {name}; nodes are {}", .known.join(", "))]
-    UnknownNode {
-        /// The name.
-        name: String,
-        /// Those that there are.
-        known: Vec<String>,
-    },
-    /// The id is another's.
+    UnknownNode { name: String, known: Vec<String> },
     #[error("id {id} cannot be that of {name}: it is that of {of}, and no id is used twice")]
     IdTaken {
-        /// The id.
         id: u64,
-        /// Who was to have it.
+        /// The node that was to get the ID.
         name: String,
-        /// Who has it, or had it.
+        /// The node that has or had the ID.
         of: String,
     },
-    /// The node itself cannot be lost.
+    /// This node cannot be declared lost.
     #[error("{0} is this node")]
     Itself(String),
-    /// A node that is retired cannot be lost as well.
     #[error("{0} is stated to be lost, and has a receipt: leave out one of them")]
     Twice(String),
-    /// A generation that cannot have existed.
     #[error(
         "generation {above} cannot have existed: one is never higher than the time of its recovery in \
          seconds, which is {now} here now, but for clocks that differ"
     )]
-    Above {
-        /// What was given.
-        above: Generation,
-        /// The time in seconds.
-        now: u64,
-    },
-    /// A controller that nobody spoke for.
+    Above { above: Generation, now: u64 },
     #[error(
         "nothing is said of {}: each other controller of the old group has to be retired, or stated \
          to be lost for ever",
         .0.join(", ")
     )]
     Unaccounted(Vec<String>),
-    /// A receipt of somebody else.
+    /// A receipt is not valid for this recovery.
     #[error("the receipt of {node} does not count: {why}")]
-    Receipt {
-        /// Whose.
-        node: String,
-        /// Why.
-        why: String,
-    },
-    /// Another node's log is longer.
+    Receipt { node: String, why: String },
+    /// Another node's Raft log is more up to date.
     #[error(
         "the log of {node} ends at entry {} of term {}, this one at entry {} of term {}: recover on \
          {node} instead, with a receipt of this node",
         .theirs.1, .theirs.0, .own.1, .own.0
     )]
     Behind {
-        /// Whose.
         node: String,
-        /// Term and index of its last entry.
+        /// Term and index of that node's last entry.
         theirs: (u64, u64),
-        /// Those of this one.
+        /// Term and index of this node's last entry.
         own: (u64, u64),
     },
 }
 
 impl Refusal {
-    /// The rule that it is.
+    /// Returns the rule that was violated.
     pub fn rule(&self) -> Rule {
         match self {
             Refusal::Superseded { .. } => rule!("recovery.newest-generation"),
@@ -149,16 +118,15 @@ impl Refusal {
     }
 }
 
-/// What will be done.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// What is written into the histories.
+    /// The record added to the cluster histories.
     pub recovery: Recovery,
-    /// What the store is made to hold.
+    /// The new contents of the store.
     pub beginning: Beginning,
 }
 
-/// Judges a recovery from this store.
+/// Validates and plans a recovery from this store.
 pub fn plan(contents: &Contents, statement: &Statement) -> Result<Plan, Refusal> {
     if let Some(Ended::Superseded { by }) = contents.ended {
         return Err(Refusal::Superseded { own: contents.generation, by });
@@ -200,9 +168,9 @@ pub fn plan(contents: &Contents, statement: &Statement) -> Result<Plan, Refusal>
     if !silent.is_empty() {
         return Err(Refusal::Unaccounted(silent));
     }
-    // A receipt binds its store to this one; what a lost node may have is not known. A store that
-    // is retired for another is bound there: two majorities that prove would meet in one store
-    // that serves both, and there is none.
+    // A receipt commits its store to this recovery, whereas a lost node's contents are unknown. A
+    // store that is retired for another node counts only there. So at most one recovery is proven:
+    // two majorities would overlap in a store that serves both.
     let free = contents.ended.is_none();
     let held = |id: &u64| (*id == contents.node_id && free) || retired.contains_key(id);
     let proven =

@@ -1,7 +1,7 @@
-//! A new generation from a snapshot: all controllers are gone.
+//! Plans a new generation from a snapshot file, after all controllers are lost.
 //!
-//! The state may be older than reality by any time, so it is always in doubt: every member is asked
-//! what it knows before anybody is granted anything, see `domain::rescue`.
+//! The state may be arbitrarily stale, so it is always in doubt: every member is queried before any
+//! epoch is granted. See `domain::rescue`.
 
 use std::collections::BTreeSet;
 
@@ -15,11 +15,12 @@ use super::file::{Controller, Saved};
 use super::generation_after;
 use super::recover::{Plan, Refusal, Statement};
 
-/// How far clocks may differ, in seconds.
+/// Tolerated clock skew, in seconds.
 const DAY_S: u64 = 24 * 60 * 60;
 
-/// Judges a restore of `saved` for the controller `node`. `store` is a new identity. The old store
-/// of `node` itself needs no statement: a state is restored only where no store is.
+/// Validates and plans a restore of `saved` on the controller `node`. `store` is a new store ID.
+/// The old store of `node` needs no statement, because a state is restored only where no store
+/// exists.
 pub fn plan(
     saved: &Saved,
     node: &Controller,
@@ -28,7 +29,7 @@ pub fn plan(
     above: Generation,
 ) -> Result<Plan, Refusal> {
     let now = statement.at.0 / 1000;
-    // A slip of the hand would use up the numbers that later recoveries need.
+    // A typo would use up the generation numbers that later recoveries need.
     if above.0 > now.saturating_add(DAY_S) {
         return Err(Refusal::Above { above, now });
     }

@@ -1,39 +1,33 @@
-//! Text that tells what it is, in which version, and whether it is whole.
+//! Text envelope with a kind, a version and a checksum, for snapshot files and receipts.
 //!
-//! One line, `quorate-KIND VERSION sha256=HEX`, then JSON to the end. The checksum is over the JSON:
-//! it finds damage and cut-off copies. It is no signature: whoever can write the file can forge it.
+//! The format is one line, `quorate-KIND VERSION sha256=HEX`, followed by JSON. The checksum covers
+//! the JSON and detects corruption and truncation. It is not a signature: anyone who can write the
+//! file can forge it.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
 
-/// Version of every kind.
+/// Base format version of all kinds.
 pub(super) const VERSION: u32 = 1;
-/// Version of a text with a state whose level is not the first. Versions from before there were levels
-/// refuse it: else they would leave out what they do not know.
+/// Format version for a state above the first feature level. Versions that predate feature levels
+/// reject it, instead of silently dropping unknown fields.
 pub(super) const VERSION_OF_LEVELS: u32 = 2;
-/// Largest text that is read, in bytes.
+/// Maximum size of an envelope, in bytes.
 pub(super) const BYTES_MAX: u64 = 256 << 20;
 
-/// Why a text cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {
-    /// It is something else.
     #[error("it is no {kind} of a control plane: its first line is not `quorate-{kind} ...`")]
     Kind {
-        /// What was expected.
+        /// The expected kind.
         kind: &'static str,
     },
-    /// It is of another version.
     #[error("it is of version {got}, and this program reads up to {VERSION_OF_LEVELS}")]
-    Version {
-        /// Of which.
-        got: String,
-    },
-    /// The checksum does not match.
+    Version { got: String },
     #[error("it is damaged or cut off: its checksum does not match")]
     Damaged,
-    /// The checksum matches, and the content does not make sense.
+    /// The checksum matches, but the content is invalid.
     #[error("its content is not understood: {0}")]
     Content(String),
 }
@@ -42,7 +36,7 @@ fn digest(body: &[u8]) -> String {
     Sha256::digest(body).iter().map(|b| format!("{b:02x}")).collect()
 }
 
-/// Writes `value` as a text of this kind and version.
+/// Serializes `value` in an envelope of this kind and version.
 pub(super) fn seal<T: Serialize>(
     (kind, version): (&str, u32),
     value: &T,
@@ -55,7 +49,7 @@ pub(super) fn seal<T: Serialize>(
     Ok(text)
 }
 
-/// Reads a text of this kind.
+/// Verifies an envelope of this kind and deserializes its content.
 pub(super) fn unseal<T: DeserializeOwned>(kind: &'static str, text: &[u8]) -> Result<T, SealError> {
     let end = text.iter().position(|b| *b == b'\n').ok_or(SealError::Kind { kind })?;
     let (head, body) = text.split_at(end + 1);

@@ -1,4 +1,4 @@
-//! Who may begin a new generation, from what.
+//! Tests of the rules for starting a new generation.
 
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ fn for_node(id: u64) -> Beneficiary {
     Beneficiary { id, name: format!("n{id}") }
 }
 
-/// What the store of controller 1 of three says.
+/// Returns the store contents of controller 1 of three.
 fn contents(last: (u64, u64)) -> Contents {
     Contents {
         node_id: 1,
@@ -135,12 +135,13 @@ fn at_most_one_recovery_of_a_generation_is_proven() {
     let own = contents((3, 10));
     let serves_one = receipt(3, (3, 10));
     assert!(plan(&own, &says(vec![serves_one.clone()], &["n2"])).unwrap().recovery.proven);
-    // The second is only cut off, and has the same receipt.
+    // The second controller is only partitioned, and has the same receipt.
     let mut second = contents((3, 10));
     (second.node_id, second.store) = (2, StoreId::from_bytes([2; 16]));
     let refused = plan(&second, &says(vec![serves_one], &["n1"])).unwrap_err();
     assert_eq!(refused.rule().name, "recovery.receipt");
-    // The one that is retired for another may go on by statement, and proves nothing.
+    // A store that is retired for another node may recover on the operator's statement, but the
+    // recovery is not proven.
     let mut third = contents((3, 10));
     (third.node_id, third.store) = (3, StoreId::from_bytes([3; 16]));
     let mut of_two = receipt(2, (3, 10));
@@ -203,7 +204,7 @@ fn damage_of_a_file_is_noticed() {
     assert!(matches!(Receipt::decode(&bytes), Err(SealError::Kind { .. })));
     let receipt = receipt(2, (3, 9));
     assert_eq!(Receipt::decode(&receipt.encode().unwrap()).unwrap(), receipt);
-    // Older versions read version 1 alone, and would leave out of a state what they do not know.
+    // Older versions read only version 1, and would drop unknown fields of a state.
     assert!(bytes.starts_with(b"quorate-snapshot 1 "));
     saved.state.level = Level::SECOND;
     let bytes = saved.encode().unwrap();
@@ -242,7 +243,7 @@ fn a_restored_state_is_in_doubt_and_above_everything_known() {
     let refused = restore(&says(vec![], &["n2", "n3"]), Generation(1_700_086_401)).unwrap_err();
     assert_eq!(refused.rule().name, "recovery.above");
 
-    // No id is used twice, as far as the file knows.
+    // No ID that the snapshot knows of is reused.
     let mut saved = saved.clone();
     let node = |id| Node { name: format!("n{id}"), address: format!("n{id}:1"), voter: true };
     saved.state.nodes.members = (1..=3).map(|id| (id, node(id))).collect();
@@ -284,7 +285,7 @@ fn a_store_is_begun_read_and_retired() {
     assert_eq!(read.voters, vec![[4].into()]);
     assert_eq!(read.nodes, [(4, peer(4))].into());
     assert!(read.ended.is_none());
-    // A store that was founded before there were generations.
+    // A store that predates generations.
     let old = Beginning { generation: Generation::NONE, ..beginning };
     offline::begin(&*engine, &old).unwrap();
     assert_eq!(offline::read(&engine).unwrap().generation, Generation::FIRST);

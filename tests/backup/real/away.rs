@@ -1,4 +1,4 @@
-//! The process that looks after a member, while sites are away.
+//! Tests of the backup scheduler while repositories are unreachable.
 
 use quorate_backup::keep::{self, Member, Plan};
 use quorate_domain::backup::Note;
@@ -79,7 +79,7 @@ async fn note(server: &Postgres, what: &str, is_it: impl Fn(&Note) -> bool) -> N
     tokio::time::timeout(SOON, waits).await.unwrap_or_else(|_| panic!("{what}: {:?}", read()))
 }
 
-/// Writes something, and waits until the sites have it.
+/// Writes WAL and waits until it is archived.
 async fn is_sent(server: &Postgres) -> Lsn {
     server.ask("CREATE TABLE t (); DROP TABLE t");
     let end: Lsn = server.ask("SELECT pg_current_wal_flush_lsn()").parse().unwrap();
@@ -116,7 +116,7 @@ async fn a_silent_site_does_not_hold_up_the_log() {
     let (server, store) = (Postgres::primary(), quorate_servers::mock_s3::Server::start("secret"));
     directory(server.root.path().join("south"));
     let sites = [bucket(&store), site(&server, "south")];
-    // A new place gets its key only where all sites answer.
+    // A new repository gets its encryption key only if all repositories are reachable.
     keep::place(&member(&server), &Sites::open(&sites, 1).unwrap()).await.unwrap();
     store.state().always = Some(quorate_servers::mock_s3::Fault::Slow(Duration::from_secs(3600)));
     let _keeper = start_at(&server, &sites);
@@ -132,7 +132,7 @@ async fn a_silent_site_does_not_hold_up_the_log() {
 async fn a_damaged_page_raises_the_alarm() {
     let server = Postgres::primary();
     directory(server.root.path().join("north"));
-    // Nobody writes its pages anew.
+    // Autovacuum is off so that the corrupted page is not rewritten.
     server.ask(
         "CREATE TABLE spoiled WITH (autovacuum_enabled = off) AS SELECT generate_series(1, 10000)",
     );

@@ -1,5 +1,6 @@
-//! Damage to any one object, in one repository or in both: a restore is right, or it is refused
-//! with the range that is left. And targets on abandoned timelines.
+//! Tests of damage to any single object, in one repository or in both: a restore is either correct
+//! or refused with the remaining recoverable range. Also tests recovery targets on abandoned
+//! timelines.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -24,7 +25,7 @@ use super::*;
 const SEGMENT: u64 = 1 << 20;
 const REPOSITORIES: [&str; 2] = ["north", "south"];
 
-/// A point just after a commit.
+/// The time and LSN just after a commit.
 #[derive(Debug, Clone, Copy)]
 struct Point {
     time: WallMicros,
@@ -124,7 +125,7 @@ impl Cluster {
         taken.unwrap()
     }
 
-    /// Goes back to a time on the first timeline, as `restore --in-place` does.
+    /// Recovers to a time on the first timeline, as `restore --in-place` does.
     async fn go_back(&mut self, from: &Summary, to: Point) {
         let (old, timeline) = (self.primary(), self.servers.len() + 1);
         archive(old);
@@ -276,7 +277,7 @@ impl Harm {
     }
 }
 
-/// A restore to try, and the WAL position that it needs.
+/// A recovery target to test, and the LSN that it needs.
 struct Goal {
     target: Target,
     backup: Option<String>,
@@ -408,13 +409,13 @@ impl Fixture {
                     "{plan:?}"
                 );
             }
-            // PostgreSQL fails at a cut, and the caller names the gap.
+            // PostgreSQL fails where the WAL is cut off, and the caller reports the gap.
             None => assert!(plan.reach.is_cut, "{plan:?}"),
         }
         false
     }
 
-    /// Whether a goal cannot do without an object.
+    /// Checks whether the restore to `goal` requires `object`.
     fn needs(&self, goal: &Goal, object: &str) -> bool {
         let mut backups = self.backups.values();
         let is_late = goal.backup.is_none() && goal.needs >= self.goals[5].needs;
@@ -477,7 +478,7 @@ impl Fixture {
         } else if object.starts_with("timeline/") {
             assert!(source.unwrap().report.is_healthy(), "the history is rebuilt from the WAL");
         } else if !is_all_reached {
-            // A removed manifest cannot be told from an expired backup.
+            // A removed manifest is indistinguishable from an expired backup.
             let is_expired = harm == Harm::Remove && object.starts_with("backup/");
             let report = match source {
                 Some(source) => source.report,

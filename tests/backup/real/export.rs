@@ -1,4 +1,4 @@
-//! Exports are restored by tar and PostgreSQL alone.
+//! Tests that an exported backup can be restored with only tar and PostgreSQL.
 
 use std::fs::File;
 use std::process::Command;
@@ -41,7 +41,7 @@ async fn postgresql_alone_restores_an_exported_backup_and_its_wal() {
     let long_name = "n".repeat(200);
     std::fs::write(server.data.join(&long_name), "kept").unwrap();
     take().await;
-    // The second backup has blocks in the packs of both.
+    // The second backup references blocks in the packs of both backups.
     server.ask("UPDATE large SET md5 = 'changed' WHERE g % 5000 = 0");
     let second = take().await;
     let at_backup = content(&server);

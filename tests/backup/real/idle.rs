@@ -1,4 +1,5 @@
-//! Requests of an idle cluster, and the WAL that must not wait.
+//! Tests of an idle cluster: the rate of repository requests, and which WAL must be archived
+//! without delay.
 
 use quorate_backup::keep::{self, Intervals, Member, Plan, Signals};
 use quorate_backup::log::{Gatherer, now};
@@ -15,7 +16,8 @@ use crate::away::{PLAN, member, site};
 
 const NEVER: Duration = Duration::from_secs(86_400);
 
-/// Backup processes with the agent's probe, and a stand-in for the control plane that relays their tokens.
+/// Backup schedulers with the agent's write probe, and a mock control plane that relays their
+/// tokens.
 struct Keepers {
     members: Vec<Member>,
     /// Shared by all members, and so are its request counters.
@@ -134,7 +136,7 @@ async fn three_idle_members_make_under_sixty_requests_an_hour_and_lose_no_commit
     // A third server would behave like the second, so two members share one standby.
     let keepers = Keepers::start(&[&a, &b, &b], Plan { intervals, ..PLAN }).await;
 
-    // A standby's backup ends in WAL that has only probes.
+    // A backup from a standby ends in WAL that contains only probe records.
     let place = keep::place(&keepers.members[1], &keepers.sites).await.unwrap();
     let base = keep::take(&keepers.members[1], &place, &PLAN, true, &Arc::default()).await.unwrap();
     let knows = |member| read_note(member).coverage.from.is_some();
@@ -214,7 +216,8 @@ async fn only_probes_and_checkpoints_wait() {
         pause().await;
         is_archived(sql, lsn(sql).await).await;
     }
-    // All that is left of these transactions is a commit record, the second time after an imitated probe.
+    // Only the commit record of these transactions remains to be archived. In the second case it
+    // follows an imitated probe.
     for end in ["COMMIT", "SELECT pg_logical_emit_message(true, 'quorate', 'probe'); COMMIT"] {
         let before = lsn("pg_current_wal_insert_lsn()").await;
         other.batch_execute("BEGIN; INSERT INTO t VALUES (1)").await.unwrap();
@@ -257,7 +260,7 @@ async fn a_new_tablespace_gets_a_base_backup() {
         a.ask(&format!("CREATE TABLESPACE {name} LOCATION '{}'", location.display()));
     };
     keep::take(&member(&a), &place, &PLAN, true, &Arc::default()).await.unwrap();
-    // One while no backup process runs, and one while it does.
+    // One tablespace is created while no scheduler runs, and one while it does.
     create("early");
     let keepers = Keepers::start(&[&a], Plan { every: Some(NEVER), ..PLAN }).await;
     let has_backup_after = async |since: WallMillis| {

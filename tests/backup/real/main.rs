@@ -1,4 +1,4 @@
-//! Backups of real servers, and what becomes of them.
+//! Backup and restore tests against real PostgreSQL servers.
 
 // Tests of real processes wait in real time.
 #![allow(clippy::disallowed_methods)]
@@ -22,10 +22,10 @@ use quorate_backup::{Seal, Sites};
 use quorate_servers::archived_postgres::{Postgres, directory, run, text};
 use quorate_types::{Timeline, WallMillis};
 
-/// Longest wait for anything that comes soon.
+/// Timeout for any wait that is expected to be short.
 const SOON: Duration = Duration::from_secs(60);
 
-/// Where backups go.
+/// A temporary backup repository with its cipher.
 struct Store {
     dir: tempfile::TempDir,
     sites: Sites,
@@ -52,10 +52,10 @@ impl Store {
         Ok(restored)
     }
 
-    /// Bytes of all objects.
+    /// Returns the total size of all complete packs.
     fn bytes(&self) -> u64 {
         let packs = std::fs::read_dir(self.dir.path().join("pack")).into_iter().flatten().flatten();
-        // What is being written has this in its name.
+        // An object that is still being written has `#` in its name.
         let whole = packs.filter(|entry| !entry.file_name().to_string_lossy().contains('#'));
         whole.map(|entry| entry.metadata().expect("a file").len()).sum()
     }
@@ -74,7 +74,7 @@ fn backup(of: &Postgres) -> base::Job {
     }
 }
 
-/// Into this directory, up to the end of the archived log.
+/// Returns a job that restores `backup` to a directory and recovers to the end of the archived WAL.
 fn back(of: &Postgres, backup: &Summary, into: PathBuf) -> restore::Job {
     let archive = of.root.path().join("archive");
     restore::Job {
@@ -101,7 +101,7 @@ fn pgbench(port: u16, arguments: &[&str]) -> String {
     run("pgbench", &[&to[..], arguments, &["postgres"]].concat())
 }
 
-/// What all its tables have.
+/// Returns the row count and a hash of every table in the `public` schema.
 fn content(of: &Postgres) -> String {
     let tables = "SELECT string_agg(format('SELECT %L, count(*), sum(hashtextextended(t::text, 0)) FROM %s t', \
                   oid::regclass, oid::regclass), ' UNION ALL ') || ' ORDER BY 1' FROM pg_class \
@@ -109,7 +109,7 @@ fn content(of: &Postgres) -> String {
     of.ask(&of.ask(tables))
 }
 
-/// Waits until the server has archived everything that it has written.
+/// Switches the WAL segment and waits until the server has archived it.
 fn archive(of: &Postgres) {
     let last = of.ask("SELECT pg_walfile_name(pg_switch_wal())");
     let file = of.root.path().join("archive").join(last);
@@ -120,7 +120,8 @@ fn archive(of: &Postgres) {
     }
 }
 
-/// Starts a server on what was restored, waits until it is a primary, and has everything checked.
+/// Starts a server on the restored directory, waits for promotion, and runs `pg_amcheck` and
+/// `pg_checksums`. Returns the table digests.
 fn verify(of: &Postgres, data: PathBuf) -> String {
     let restored = Postgres::start(data, Arc::clone(&of.root));
     let begun = std::time::Instant::now();
@@ -152,7 +153,7 @@ async fn a_busy_server_is_restored_whole() {
     std::fs::write(a.data.join("an odd näme"), "x").unwrap();
     let port = a.port;
     let load = std::thread::spawn(move || pgbench(port, &["-n", "-c", "4", "-T", "2"]));
-    // Slow enough for files to come, go, grow and shrink meanwhile.
+    // Slow enough for files to be created, removed, extended and truncated during the backup.
     let slow = base::Job { bytes_per_second: Some(30 << 20), ..backup(&a) };
     let changes = "INSERT INTO short SELECT generate_series(1, 50000); CREATE TABLE late AS SELECT * FROM short; \
                    DROP TABLE short; TRUNCATE pgbench_history";
@@ -169,8 +170,8 @@ async fn a_busy_server_is_restored_whole() {
         "{first:?}"
     );
 
-    // 1 % of the pages are changed: what that costs is a part of it. What the load has left to be
-    // cleared up would be changed as well, and is as much as the machine was fast.
+    // Changing 1 % of the pages must cost only a fraction of a full backup. Vacuum first: cleanup
+    // after the load would change pages too, by an amount that depends on the speed of the machine.
     a.ask("VACUUM FREEZE");
     store.take(&backup(&a), &a).await.unwrap();
     a.ask("UPDATE pgbench_accounts SET abalance = 1 WHERE aid % 6000 = 0; CHECKPOINT");
@@ -192,7 +193,8 @@ async fn a_busy_server_is_restored_whole() {
     assert_eq!(std::fs::read_to_string(into.join("an odd näme")).unwrap(), "x");
     assert_eq!(verify(&a, into.clone()), expected);
 
-    // Onto what has gone on: the first backup with the same log leads to the same.
+    // Restore over a directory that has advanced: the first backup with the same WAL gives the same
+    // result.
     job.backup = first.id.clone();
     job.wal = None;
     std::fs::write(into.join("left"), "x").unwrap();
@@ -200,7 +202,7 @@ async fn a_busy_server_is_restored_whole() {
     assert!(!into.join("left").exists());
     assert_eq!(verify(&a, into.clone()), expected);
 
-    // A copy has the links of the original, whose log and tablespace must stay.
+    // A copy has the symlinks of the original, whose WAL and tablespace must not be touched.
     let copy = a.root.path().join("copy");
     let copied = std::process::Command::new("cp").arg("-al").args([&into, &copy]).status();
     assert!(copied.unwrap().success());
@@ -210,7 +212,7 @@ async fn a_busy_server_is_restored_whole() {
     (onto.tablespaces, onto.tablespaces_below) = (BTreeMap::new(), Some(a.root.path().join("all")));
     let refused = store.restore(&onto).await.unwrap_err().to_string();
     assert!(refused.contains(&format!("the log of {}", into.display())), "{refused}");
-    // A server that runs need not be named.
+    // A running server is detected without being listed in `others`.
     std::fs::remove_file(copy.join("pg_wal")).unwrap();
     std::os::unix::fs::symlink(a.data.join("pg_wal"), copy.join("pg_wal")).unwrap();
     let refused = store.restore(&onto).await.unwrap_err().to_string();
@@ -229,7 +231,7 @@ async fn a_busy_server_is_restored_whole() {
     assert!(refused.contains("neither empty nor a data directory"), "{refused}");
 }
 
-/// Waits until so many bytes were read.
+/// Waits until `bytes` bytes have been processed.
 async fn reached(progress: &Progress, bytes: u64) {
     while progress.done.load(Ordering::Relaxed) < bytes {
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -239,7 +241,7 @@ async fn reached(progress: &Progress, bytes: u64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_serves_and_what_was_interrupted_goes_on() {
     let (a, store) = (Postgres::primary(), Store::new());
-    // Text that fills a pack soon.
+    // Poorly compressible text fills a pack quickly.
     a.ask("CREATE TABLE t AS SELECT g, md5(g::text) || md5(g || 'x') || md5(g || 'y') FROM generate_series(1, 200000) g");
     let b = a.standby();
     let slow = base::Job { bytes_per_second: Some(40 << 20), threads: 1, ..backup(&b) };
@@ -262,7 +264,7 @@ async fn a_standby_serves_and_what_was_interrupted_goes_on() {
     a.ask("DELETE FROM t WHERE g < 100");
     archive(&a);
     let into = a.root.path().join("restored");
-    // An interrupted restore leaves nothing that starts.
+    // An interrupted restore leaves a directory that PostgreSQL cannot start on.
     let (job, progress) = (back(&a, &resumed, into.clone()), Arc::<Progress>::default());
     tokio::select! {
         restored = restore::restore(&job, &store.sites, &store.seal, &progress) => drop(restored.unwrap()),
@@ -273,7 +275,7 @@ async fn a_standby_serves_and_what_was_interrupted_goes_on() {
     store.restore(&job).await.unwrap();
     assert_eq!(verify(&a, into), content(&a));
 
-    // Nobody knows what a standby has that becomes a primary meanwhile.
+    // A backup is invalid if its standby is promoted while it runs.
     let again = base::Job { read_all: true, ..slow };
     let progress = Arc::<Progress>::default();
     let begun = base::take(&again, b.client().await, &store.sites, &store.seal, &progress);
@@ -303,7 +305,7 @@ async fn a_damaged_page_is_told() {
         assert!(store.dir.path().join(&object).is_file(), "{object}");
     }
 
-    // Back to the moment before a mistake.
+    // Point-in-time recovery to just before a mistake.
     let moment = a.ask("SELECT ceil(extract(epoch FROM clock_timestamp()) * 1000)");
     a.ask("SELECT pg_sleep(0.01); DROP TABLE t");
     archive(&a);
@@ -319,7 +321,7 @@ async fn a_damaged_page_is_told() {
 async fn a_backup_of_many_days_is_restored_by_few_requests() {
     let (a, server) = (Postgres::primary(), quorate_servers::mock_s3::Server::start("secret"));
     let store = Store { sites: Sites::open(&[bucket(&server)], 1).unwrap(), ..Store::new() };
-    // 40 MB, so 20 parts. Each day changes some pages of every one.
+    // 40 MB, so 20 parts. Each day changes some pages in every part.
     a.ask(
         "CREATE TABLE t WITH (fillfactor = 10, autovacuum_enabled = off) AS \
          SELECT g, 0 AS day, repeat('x', 700) FROM generate_series(1, 5000) g",
@@ -340,7 +342,7 @@ async fn a_backup_of_many_days_is_restored_by_few_requests() {
     assert_eq!(verify(&a, job.data), content(&a));
 }
 
-/// A site at the store of the tests.
+/// Returns the configuration of a repository on the mock object store.
 fn bucket(store: &quorate_servers::mock_s3::Server) -> quorate_backup::Place {
     quorate_backup::Place {
         address: "s3://bucket".to_owned(),

@@ -1,4 +1,4 @@
-//! The backup path against a real S3 server. `make test-s3` runs these tests.
+//! Backup and restore tests against a real S3 server (MinIO). `make test-s3` runs them.
 
 use quorate_backup::log::{self, Gatherer, Shipper, Source};
 use quorate_backup::retention::{self, Rules};

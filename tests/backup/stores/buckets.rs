@@ -1,4 +1,5 @@
-//! Bucket settings: Object Lock, encryption, storage classes, addressing style, and deletion that is not permitted.
+//! Tests of bucket settings: Object Lock, encryption, storage classes, addressing style, and denied
+//! deletion.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Temporary credentials, from mocks on loopback.
+//! Tests of temporary credentials, issued by mocks on loopback.
 
 use std::sync::{Arc, Mutex};
 
@@ -106,7 +106,7 @@ async fn a_web_identity_is_exchanged_at_sts() {
     assert!(!error.contains("revoked"), "{error}");
     assert_contains(&proxy.requests()[0], "POST http://127.0.0.1");
 
-    // This must not pass for a missing permission to delete.
+    // A credential failure must not be mistaken for a missing permission to delete.
     let sites = open(&[setup.place("web_identity")], 1);
     sites.remove(&["a".to_owned()]).await.unwrap_err();
     std::fs::remove_file(setup.dir.path().join("token")).unwrap();
@@ -120,12 +120,12 @@ async fn a_container_endpoint_is_asked_directly() {
     });
     setup.check("container", 1).await;
 
-    // This proxy leads only to the store.
+    // This proxy forwards only to the store.
     let proxy = network::Proxy::start(setup.store.address, None);
     let proxied = Place { proxy: Some(proxy.url()), ..setup.place("container") };
     open(&[proxied], 1).create("d", one()).await.unwrap();
 
-    // A 404 of the endpoint says nothing about the object.
+    // A 404 from the credentials endpoint does not mean that the object is missing.
     setup.issuer.intercept(|_| Some(refused(404, "NoSuchKey", "")));
     let error = open(&[setup.place("container")], 1).read("a").await.unwrap_err();
     assert_contains(&error.to_string(), "could not get container credentials");

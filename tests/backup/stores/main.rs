@@ -1,4 +1,4 @@
-//! Sites against stores that answer over HTTP, and against their faults.
+//! Tests of backup repositories against HTTP object stores, with fault injection.
 
 #![allow(clippy::disallowed_methods, reason = "real stores and real time")]
 
@@ -19,7 +19,7 @@ use quorate_servers::mock_s3::{Answer, Fault, Request, Server, refused};
 
 const SECRET: &str = "the/secret+of=tests";
 
-/// Where `server` answers, as an operator would write it.
+/// Returns the configuration of an S3 repository on `server`.
 fn s3(server: &Server, address: &str) -> Place {
     Place {
         address: address.to_owned(),
@@ -45,7 +45,7 @@ fn directory(path: &Path) -> Place {
     Place { address: path.display().to_string(), ..Place::default() }
 }
 
-/// Sites that give up soon, for tests in which they have to.
+/// Opens repositories with a short timeout, for tests that expect failures.
 fn open(places: &[Place], write_sites: usize) -> Sites {
     Sites::open(places, write_sites).unwrap().patience(Duration::from_millis(300))
 }
@@ -54,7 +54,7 @@ fn one() -> Bytes {
     Bytes::from_static(b"one")
 }
 
-/// The error of a write to this repository.
+/// Writes to a repository and returns the error message.
 async fn write_error(place: Place) -> String {
     open(&[place], 1).create("wal/1", one()).await.unwrap_err().to_string()
 }
@@ -85,7 +85,7 @@ async fn exercise(sites: Sites) -> bool {
         let short = sites.read_range("wal/2", range).await.unwrap_err();
         assert!(matches!(short, Error::Damaged { .. }), "{short}");
     }
-    // The rest of a write that ended too early is no other content.
+    // An empty object left by a torn write does not count as conflicting content.
     sites.create("torn", Bytes::new()).await.unwrap();
     sites.create("torn", one()).await.unwrap();
     assert_eq!(sites.read("torn").await.unwrap().unwrap(), one());
@@ -164,7 +164,7 @@ async fn a_write_survives_what_stores_do() {
         server.state().next = Some((fault, 2));
         assert_eq!(sites.read(name).await.unwrap().unwrap(), one());
     }
-    // Stores that know no conditions.
+    // Stores that do not support conditional writes.
     server.state().conditions_ignored = true;
     sites.create("e", one()).await.unwrap();
     server.state().conditions_ignored = false;
@@ -194,7 +194,7 @@ async fn a_refusal_says_what_to_do() {
     );
     server.state().always = Some(Fault::Status(404, "NoSuchBucket"));
     assert!(refusal().await.contains("make it"), "{}", refusal().await);
-    // No bucket is no proof that an object is missing, and neither is a page that knows nothing of objects.
+    // Neither a missing bucket nor a generic 404 page proves that an object is missing.
     sites.read("a").await.unwrap_err();
     server.state().always = Some(Fault::Status(404, "Page"));
     sites.read("a").await.unwrap_err();
@@ -230,7 +230,7 @@ async fn one_site_is_enough_to_go_on() {
     }
     strict.create("f", one()).await.unwrap_err();
     assert_eq!(sites.read("b").await.unwrap().unwrap(), one());
-    // One has said that it has none. The other has said nothing.
+    // One repository reports the object as missing, but the other is unreachable.
     sites.read("z").await.unwrap_err();
     sites.list("", "").await.unwrap_err();
     let (rest, errors) = sites.answering().await.unwrap();
@@ -238,7 +238,8 @@ async fn one_site_is_enough_to_go_on() {
     assert_eq!(sites.health()[0].lacks, 4);
     assert!(sites.health()[0].why.is_some());
 
-    // It may still have that, and is not waited for.
+    // The unreachable repository may still have the object. The removal fails without waiting for
+    // it.
     sites.remove(&["e".to_owned()]).await.unwrap_err();
     assert_eq!(sites.health()[0].lacks, 3);
     server.state().always = None;
@@ -290,7 +291,7 @@ async fn a_damaged_object_is_mended_from_the_other_site() {
     assert_eq!(sites.open_sealed(&seal, "x", 100).await.unwrap().unwrap(), b"plain");
     assert_eq!(sites.catch_up().await.unwrap(), 1);
     assert_eq!(std::fs::read(a.path().join("x")).unwrap(), sealed);
-    // One that lags behind is no proof either, and gets what it lacks.
+    // An object that one repository lacks is read from the other, and then copied.
     std::fs::remove_file(a.path().join("x")).unwrap();
     assert_eq!(sites.open_sealed(&seal, "x", 100).await.unwrap().unwrap(), b"plain");
     assert_eq!(sites.catch_up().await.unwrap(), 1);
@@ -306,7 +307,7 @@ async fn sites_are_compared_and_removed_objects_do_not_come_back() {
     }
     alone(&b).create("pack/1", one()).await.unwrap();
     alone(&b).create("wal/torn", Bytes::new()).await.unwrap();
-    // A new process has nothing in memory.
+    // A new process has no in-memory state.
     let sites = open(&[directory(a.path()), directory(b.path())], 1);
     sites.compare(|name| name != "wal/1").await.unwrap();
     assert_eq!(sites.catch_up().await.unwrap(), 3);
@@ -328,7 +329,7 @@ async fn a_place_has_one_owner() {
         control_plane: control_plane.to_owned(),
     };
     let sites = open(&[s3(&server, "s3://bucket"), directory(dir.path())], 1).below("main/7");
-    // One site is away, and is asked before the first write.
+    // One repository is unreachable. Its owner is checked before the first write to it.
     server.state().always = Some(Fault::Down);
     let mine = sites.claim(owner("one")).await.unwrap();
     mine.create("a", one()).await.unwrap();
@@ -347,7 +348,8 @@ async fn a_place_has_one_owner() {
     assert!(lost.contains("control plane two") && lost.contains("demote main"), "{lost}");
     theirs.confirm().await.unwrap();
 
-    // It changes its owner while a site is away: that one learns of it when it is back.
+    // The owner changes while a repository is unreachable. That repository is updated when it
+    // returns.
     server.state().always = Some(Fault::Down);
     assert!(sites.first_timeline().await.unwrap() > 13 + 6);
     sites.take_over(owner("three"), 13).await.unwrap();
@@ -359,7 +361,7 @@ async fn a_place_has_one_owner() {
     let first = open(&[s3(&server, "s3://bucket")], 1).below("main/7");
     assert_eq!(first.owner().await.unwrap(), Some(owner("three")));
 
-    // One place by two addresses, which nobody can see from the settings.
+    // One repository under two addresses, which the configuration does not reveal.
     let mut alias = s3(&server, "s3://bucket");
     alias.endpoint = Some(format!("http://localhost:{}", server.address.port()));
     let twice = open(&[s3(&server, "s3://bucket"), alias], 1).below("new/8");

@@ -1,4 +1,5 @@
-//! The way to the store: HTTP proxies, TLS, and hosts without CA certificates.
+//! Tests of the connection to an object store: HTTP proxies, TLS, and hosts without CA
+//! certificates.
 
 use std::io::Write as _;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -64,7 +65,7 @@ impl Proxy {
         format!("http://{}", self.address)
     }
 
-    /// The first line of each connection.
+    /// Returns the request line of each connection.
     pub fn requests(&self) -> Vec<String> {
         self.requests.lock().unwrap().clone()
     }

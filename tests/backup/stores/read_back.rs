@@ -1,4 +1,4 @@
-//! A repository is trusted only after a write was read back.
+//! Tests that a repository is trusted only after a write has been read back.
 
 use super::*;
 
@@ -123,7 +123,7 @@ async fn an_object_too_small_for_a_range_proves_nothing() {
 
 #[tokio::test]
 async fn a_range_with_status_200_is_accepted() {
-    // As `rclone serve s3` answers.
+    // `rclone serve s3` responds like this.
     let (server, _) =
         start(|_, answer| answer.status = if answer.status == 206 { 200 } else { answer.status });
     use_store(s3(&server, "s3://bucket")).await;

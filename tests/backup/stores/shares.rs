@@ -1,4 +1,5 @@
-//! Directories on file systems that lack hard links, and the leftovers of killed writes.
+//! Tests of directory repositories on file systems without hard links, and of cleanup after killed
+//! writers.
 
 use std::fs::File;
 use std::time::SystemTime;

@@ -1,5 +1,5 @@
-//! Values of the domain from the bytes of an input: mostly such as a running cluster has, now and
-//! then one that nobody would send.
+//! Generates domain values from fuzzer input. Most are plausible for a running cluster, and a few
+//! are deliberately implausible.
 
 mod command;
 mod local;
@@ -18,34 +18,33 @@ pub use command::command;
 pub use local::local;
 pub use report::report;
 
-/// Members: the last two have one slot name.
+/// Member names. The last two map to the same slot name.
 pub const MEMBERS: [&str; 6] = ["a", "b", "c", "d", "e-1", "e_1"];
 
-/// A member's name.
 pub fn member(input: &mut Input<'_>) -> MemberName {
     let name = input.pick(&MEMBERS);
     MemberName::new(name).expect("a valid name")
 }
 
-/// The name of a cluster: mostly the first.
+/// Generates a cluster name, usually "main".
 pub fn cluster(input: &mut Input<'_>) -> ClusterName {
     let name = if input.stray() { input.pick(&["second", "third"]) } else { "main" };
     ClusterName::new(name).expect("a valid name")
 }
 
-/// The node of a member: mostly the one that bears its name.
+/// Generates a member's node name, usually derived from the member's name.
 pub fn node(input: &mut Input<'_>, member: &MemberName) -> NodeName {
     let name = if input.stray() { "elsewhere" } else { member.as_str() };
     NodeName::new(format!("n-{name}")).expect("a valid name")
 }
 
-/// One of few lives of guards.
+/// Generates one of a few guard IDs.
 pub fn guard(input: &mut Input<'_>) -> GuardId {
     let life = input.below(4) as u8;
     GuardId::from_bytes([life; 16])
 }
 
-/// The life of the guard that `member` runs in, as most reports have it.
+/// Generates a guard ID for `member`, usually the one in most of its reports.
 pub fn guard_of(input: &mut Input<'_>, member: &MemberName) -> GuardId {
     if input.stray() {
         return guard(input);
@@ -53,23 +52,24 @@ pub fn guard_of(input: &mut Input<'_>, member: &MemberName) -> GuardId {
     GuardId::from_bytes([member.as_str().bytes().fold(7, u8::wrapping_add); 16])
 }
 
-/// A system identifier: mostly always the same.
+/// Generates a system identifier, usually the same one.
 pub fn system_id(input: &mut Input<'_>) -> SystemId {
     SystemId(if input.stray() { input.word() } else { 7_000 })
 }
 
-/// An epoch near `near`.
+/// Generates an epoch close to `near`.
 pub fn epoch(input: &mut Input<'_>, near: Epoch) -> Epoch {
     Epoch(input.number(near.0))
 }
 
-/// A position in steps of 16, so that equal ones are frequent.
+/// Generates an LSN, usually a multiple of 16 so that equal values are frequent.
 pub fn lsn(input: &mut Input<'_>) -> Lsn {
     let steps = input.below(16) as u64 * 16;
     Lsn(if input.stray() { input.number(steps) } else { steps })
 }
 
-/// A synchronous configuration near what the state would take next, for this primary and epoch.
+/// Generates a synchronous configuration close to what `state` would accept next for this primary
+/// and epoch.
 pub fn sync(
     input: &mut Input<'_>,
     state: &ClusterState,
@@ -107,7 +107,7 @@ pub fn sync(
     config
 }
 
-/// A lineage: mostly the state's, perhaps with a further epoch.
+/// Generates a lineage: usually that of `state`, possibly with one more epoch.
 pub fn lineage(input: &mut Input<'_>, state: &ClusterState) -> Lineage {
     let mut lineage = match input.byte() {
         0..=99 => state.lineage.clone(),
@@ -123,7 +123,7 @@ pub fn lineage(input: &mut Input<'_>, state: &ClusterState) -> Lineage {
     lineage
 }
 
-/// A sealed member, as it would be evidence for the next epoch.
+/// Generates a sealed member's evidence for the next epoch.
 pub fn sealed(input: &mut Input<'_>, state: &ClusterState, member: MemberName) -> Sealed {
     let last = state.lineage.last().map_or(Epoch(0), |e| e.epoch);
     let next = Epoch(state.epoch.0.saturating_add(1));

@@ -1,58 +1,57 @@
-//! The bytes of one input, as a source of decisions.
+//! Interprets the bytes of a fuzzer input as a sequence of decisions.
 //!
-//! Every question takes few bytes and has an answer for any of them, so that a changed byte changes
-//! one decision. At the end of the bytes every answer is the first of its kind.
+//! Each decision consumes few bytes and is defined for any value, so a changed byte changes one
+//! decision. Once the input is exhausted, every decision returns its first alternative.
 
-/// What is left of the bytes.
+/// Unconsumed bytes of a fuzzer input.
 pub struct Input<'a>(&'a [u8]);
 
 impl<'a> Input<'a> {
-    /// All of `bytes`.
     pub fn new(bytes: &'a [u8]) -> Self {
         Self(bytes)
     }
 
-    /// Whether nothing is left.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The next byte; 0 behind the end.
+    /// Returns the next byte, or 0 if the input is exhausted.
     pub fn byte(&mut self) -> u8 {
         let Some((first, rest)) = self.0.split_first() else { return 0 };
         self.0 = rest;
         *first
     }
 
-    /// A number below `n`, which is 1 to 256.
+    /// Returns a number below `n`, which must be between 1 and 256.
     pub fn below(&mut self, n: usize) -> usize {
         usize::from(self.byte()) % n.max(1)
     }
 
-    /// Yes or no; no at the end.
+    /// Returns a boolean; false if the input is exhausted.
     pub fn flag(&mut self) -> bool {
         self.byte() & 1 == 1
     }
 
-    /// Whether to leave the beaten track: about one in eleven.
+    /// Returns true about one time in eleven, to select an unusual value.
     pub fn stray(&mut self) -> bool {
         self.byte() > 232
     }
 
-    /// One of `items`, which are not none.
+    /// Picks one of `items`, which must not be empty.
     pub fn pick<T: Clone>(&mut self, items: &[T]) -> T {
         let at = self.below(items.len());
         items[at].clone()
     }
 
-    /// Eight bytes as a number.
+    /// Reads eight bytes as a number.
     pub fn word(&mut self) -> u64 {
         let mut bytes = [0; 8];
         bytes.fill_with(|| self.byte());
         u64::from_le_bytes(bytes)
     }
 
-    /// A number: most often `near`, or a little beside it, else one at which arithmetic breaks.
+    /// Returns `near` or a nearby number most of the time, and otherwise a boundary or arbitrary
+    /// value.
     pub fn number(&mut self, near: u64) -> u64 {
         match self.byte() {
             0..=159 => near,
@@ -72,19 +71,20 @@ impl<'a> Input<'a> {
         }
     }
 
-    /// The next `n` bytes, or as many as are left.
+    /// Returns the next `n` bytes, or as many as remain.
     pub fn bytes(&mut self, n: usize) -> &'a [u8] {
         let (head, rest) = self.0.split_at(n.min(self.0.len()));
         self.0 = rest;
         head
     }
 
-    /// All bytes that are left.
+    /// Returns all remaining bytes.
     pub fn rest(&mut self) -> &'a [u8] {
         std::mem::take(&mut self.0)
     }
 
-    /// A text: a usual one, or one that is hard to cut, to quote or to print, or of these bytes.
+    /// Returns an ordinary string, one that is hard to truncate, quote or print, or one made of
+    /// input bytes.
     pub fn text(&mut self) -> String {
         match self.byte() {
             0..=99 => "why".to_owned(),
@@ -99,13 +99,12 @@ impl<'a> Input<'a> {
         }
     }
 
-    /// So many items, at most `max`.
+    /// Returns a list of at most `max` items.
     pub fn list<T>(&mut self, max: usize, mut item: impl FnMut(&mut Self) -> T) -> Vec<T> {
         let n = self.below(max + 1);
         (0..n).map(|_| item(self)).collect()
     }
 
-    /// An item, or none.
     pub fn option<T>(&mut self, item: impl FnOnce(&mut Self) -> T) -> Option<T> {
         if self.flag() { Some(item(self)) } else { None }
     }

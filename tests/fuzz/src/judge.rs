@@ -1,10 +1,10 @@
-//! What must hold of every step of the domain, whatever the command.
+//! Applies domain commands and checks the properties that must hold after any of them.
 
 use quorate_domain::{Command, ControlState, Reply, invariants};
 use quorate_domain::{Position, apply};
 
-/// Applies a command, and panics where `apply` breaks its word: a command that is refused or has no
-/// effect changes nothing, and every invariant holds afterwards.
+/// Applies a command and panics if `apply` violates its contract: a rejected or no-op command
+/// changes nothing, and all invariants hold afterward.
 pub fn step(state: &mut ControlState, position: Position, command: &Command) -> Reply {
     let before = state.clone();
     let reply = apply(state, position, command);
@@ -24,7 +24,8 @@ pub fn step(state: &mut ControlState, position: Position, command: &Command) -> 
     reply
 }
 
-/// Applies commands one after another, and all of them once more: every node comes to one state.
+/// Applies commands in order and replays them at the end, to check that every node would reach the
+/// same state.
 pub struct Log {
     first: ControlState,
     state: ControlState,
@@ -32,24 +33,22 @@ pub struct Log {
 }
 
 impl Log {
-    /// Nothing applied on `state` yet.
     pub fn new(state: ControlState) -> Self {
         Self { first: state.clone(), state, applied: Vec::new() }
     }
 
-    /// The state now.
     pub fn state(&self) -> &ControlState {
         &self.state
     }
 
-    /// Applies one more, see [`step`].
+    /// Applies one command with the checks of [`step`].
     pub fn apply(&mut self, position: Position, command: Command) -> &Reply {
         let reply = step(&mut self.state, position, &command);
         self.applied.push((position, command, reply));
         &self.applied[self.applied.len() - 1].2
     }
 
-    /// The state in the end; panics where another node would come to another one.
+    /// Replays all commands and returns the final state. Panics if the replay differs.
     pub fn finish(mut self) -> ControlState {
         for (position, command, reply) in &self.applied {
             let again = apply(&mut self.first, *position, command);
@@ -61,7 +60,7 @@ impl Log {
     }
 }
 
-/// The state as a snapshot holds it, read back.
+/// Asserts that the state survives a snapshot round trip.
 fn survives_a_snapshot(state: &ControlState) {
     let bytes = serde_json::to_vec(state).expect("a state can be written");
     let again: ControlState = serde_json::from_slice(&bytes).expect("a state can be read");

@@ -1,11 +1,11 @@
-//! Fuzzing of production code.
+//! Fuzz targets for production code.
 //!
-//! Each *target* takes any bytes, feeds them to a part of the product, and panics where that part
-//! breaks its word: a panic of its own, too much memory, a value that is read back differently, a
-//! broken invariant. The engine (`src/bin/fuzz.rs`) makes the bytes and is guided by the code that
-//! they reach; the test in `tests/` replays what is checked in. See `docs/fuzzing.md`.
+//! Each *target* accepts arbitrary bytes, feeds them to one part of the product, and fails on a
+//! panic, excessive memory use, a failed round trip or a violated invariant. libFuzzer generates
+//! the bytes, guided by coverage, and an integration test replays the checked-in inputs. See
+//! `docs/fuzzing.md`.
 //!
-//! Raft and the session are compiled in by path, without RocksDB and the network.
+//! The Raft and agent RPC code is built without RocksDB and networking.
 
 mod alloc;
 mod generate;

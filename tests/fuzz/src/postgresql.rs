@@ -1,10 +1,11 @@
-//! How PostgreSQL and libpq read what the product writes: models of their parsers, to judge by.
+//! Models of PostgreSQL's and libpq's parsers, used as oracles for the files that the product
+//! writes.
 
-/// A line of a configuration file: a name in lower case and its value.
+/// A configuration file entry: lowercase name and value.
 pub type Setting = (String, String);
 
-/// Reads a configuration file as `guc-file.l` of PostgreSQL 15 does; the number of the first line
-/// that it refuses, if any.
+/// Parses a configuration file like `guc-file.l` in PostgreSQL 15. The error is the number of the
+/// first invalid line.
 pub fn settings(text: &str) -> Result<Vec<Setting>, usize> {
     let mut found = Vec::new();
     for (number, line) in text.split('\n').enumerate() {
@@ -45,12 +46,13 @@ fn setting(line: &str) -> Result<Option<Setting>, ()> {
     Ok(Some((name.to_ascii_lowercase(), value)))
 }
 
-/// White space within a line.
+/// Skips leading whitespace within a line.
 fn skip(text: &str) -> &str {
     text.trim_start_matches([' ', '\t', '\r'])
 }
 
-/// The value behind an opening quote, and what follows the closing one (`DeescapeQuotedString`).
+/// Parses the text after an opening quote, like `DeescapeQuotedString`. Returns the value and the
+/// text after the closing quote.
 fn quoted_value(text: &str) -> Result<(String, &str), ()> {
     let mut value = String::new();
     let mut chars = text.char_indices().peekable();
@@ -67,7 +69,7 @@ fn quoted_value(text: &str) -> Result<(String, &str), ()> {
                 'n' => value.push('\n'),
                 'r' => value.push('\r'),
                 't' => value.push('\t'),
-                // Octal numbers: nothing that we write has them.
+                // Octal escapes never occur in the files that the product writes.
                 '0'..='7' => return Err(()),
                 other => value.push(other),
             },
@@ -77,7 +79,7 @@ fn quoted_value(text: &str) -> Result<(String, &str), ()> {
     Err(())
 }
 
-/// Reads a connection string as libpq does (`conninfo_parse` of `fe-connect.c`).
+/// Parses a connection string like libpq's `conninfo_parse` in `fe-connect.c`.
 pub fn conninfo(text: &str) -> Option<Vec<(String, String)>> {
     let mut found = Vec::new();
     let mut chars = text.chars().peekable();
@@ -109,8 +111,8 @@ pub fn conninfo(text: &str) -> Option<Vec<(String, String)>> {
     }
 }
 
-/// Why PostgreSQL would not load a file with this rule, judged by its form (`parse_hba_line` of
-/// `hba.c`).
+/// Checks the syntax of a `pg_hba.conf` rule like `parse_hba_line` in `hba.c`. The error says why
+/// PostgreSQL would reject the file.
 pub fn hba_problem(line: &str) -> Result<(), &'static str> {
     use std::net::IpAddr;
     let fields = hba_fields(line);
@@ -222,7 +224,7 @@ fn hba_token(rest: &mut std::iter::Peekable<std::str::Chars<'_>>) -> (Option<Str
                 break;
             }
             '"' => {
-                // Two quotes within quotes are one (`hba.c` since version 9).
+                // Two quotes inside a quoted token are one literal quote (`hba.c` since version 9).
                 if quoted && rest.next_if_eq(&'"').is_some() {
                     token.push('"');
                 } else {

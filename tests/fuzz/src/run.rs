@@ -1,9 +1,9 @@
-//! Runs production code that waits, on one thread and without real time.
+//! Runs async production code on one thread with virtual time.
 
 use std::cell::RefCell;
 
 thread_local! {
-    // Its time is not the clock's: waiting costs none.
+    // The clock is paused, so sleeping takes no real time.
     static RUNTIME: RefCell<tokio::runtime::Runtime> = RefCell::new(
         tokio::runtime::Builder::new_current_thread()
             .enable_time()
@@ -13,7 +13,7 @@ thread_local! {
     );
 }
 
-/// The result of `future`.
+/// Runs `future` to completion.
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     RUNTIME.with_borrow(|runtime| runtime.block_on(future))
 }

@@ -1,4 +1,4 @@
-//! Inputs to begin with that are no one's output: messages and packets as the product writes them.
+//! Generates seed inputs for the corpus: messages and packets as the product encodes them.
 
 use std::ffi::OsStr;
 use std::path::PathBuf;
@@ -28,16 +28,16 @@ use serde::Serialize;
 use crate::input::Input;
 use crate::{generate, states};
 
-/// One input: the target, a name for its file, and the bytes.
+/// A seed input: target name, file name and bytes.
 pub type Seed = (&'static str, String, Vec<u8>);
 
-/// All of them.
+/// Returns all generated seed inputs.
 pub fn seeds() -> Vec<Seed> {
     let mut all = Vec::new();
     for state in 0..states::count() as u8 {
         for target in ["apply", "plan"] {
             let mut bytes = vec![state];
-            // Every kind of command, or of event, as it would mostly be.
+            // One typical instance of each kind of command or event.
             bytes.extend((0..32_u8).flat_map(|kind| [0, 0, kind.wrapping_mul(8), 0, 0, 0, 0, 0]));
             all.push((target, format!("state-{state}"), bytes));
         }
@@ -239,7 +239,7 @@ fn guard(all: &mut Vec<Seed>) {
 
 fn requests(all: &mut Vec<Seed>) {
     let mut put = |method: u8, what: &str, body: Vec<u8>| {
-        // A running cluster, no reports, no lease, the leader.
+        // The prefix selects a running cluster, no reports, no lease and the leader.
         all.push(("request", what.to_owned(), [&[1, 0, 0, 0, method][..], &body].concat()));
     };
     let (cluster, target) = ("main".to_owned(), "b".to_owned());

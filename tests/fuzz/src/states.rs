@@ -1,4 +1,4 @@
-//! Agreed states to begin with, each reached by commands.
+//! Initial control states for the fuzz targets, each built by applying commands.
 
 use std::sync::LazyLock;
 
@@ -14,7 +14,7 @@ use quorate_types::{ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, Syst
 
 use crate::generate::MEMBERS;
 
-/// The wall-clock time at which they were reached.
+/// Wall-clock time at which the states were built.
 pub const REACHED: WallMillis = WallMillis(1_000_000);
 
 static STATES: LazyLock<Vec<ControlState>> = LazyLock::new(|| {
@@ -31,17 +31,17 @@ static STATES: LazyLock<Vec<ControlState>> = LazyLock::new(|| {
     ]
 });
 
-/// How many there are.
+/// Returns the number of initial states.
 pub fn count() -> usize {
     STATES.len()
 }
 
-/// One of them: the number wraps around.
+/// Returns the initial state with this index, modulo the number of states.
 pub fn state(number: u8) -> ControlState {
     STATES[usize::from(number) % STATES.len()].clone()
 }
 
-/// The only cluster that they have.
+/// Returns the name of the only cluster in these states.
 pub fn main() -> ClusterName {
     ClusterName::new("main").expect("a valid name")
 }
@@ -50,7 +50,7 @@ fn member(number: usize) -> MemberName {
     MemberName::new(MEMBERS[number]).expect("a valid name")
 }
 
-/// The life of the guard that most reports of a member name.
+/// Returns the guard ID that appears in most reports of `member`.
 fn guard(member: &MemberName) -> GuardId {
     GuardId::from_bytes([member.as_str().bytes().fold(7, u8::wrapping_add); 16])
 }
@@ -90,7 +90,8 @@ fn unfounded() -> ControlState {
     state
 }
 
-/// A cluster whose first member is active in epoch 2, or whose epoch 2 was closed after that.
+/// Builds a cluster whose first member is active in epoch 2. Unless `open` is set, that epoch is
+/// then closed.
 fn running(members: usize, mode: SynchronousMode, open: bool) -> ControlState {
     let mut state = created(members, mode);
     let first = member(0);
@@ -162,7 +163,7 @@ fn running(members: usize, mode: SynchronousMode, open: bool) -> ControlState {
     state
 }
 
-/// The same with a history that is as long as it may be.
+/// Fills the event history of `state` to its maximum length.
 fn full(mut state: ControlState) -> ControlState {
     for number in 0..quorate_domain::state::HISTORY_MAX as u64 {
         let alarms = vec![Alarm::about(AlarmCode::SpaceLow, number.to_string(), "full")];

@@ -1,4 +1,4 @@
-//! The targets.
+//! Registry of fuzz targets.
 
 mod apply;
 mod conf;
@@ -14,13 +14,12 @@ mod request;
 mod session;
 mod tools;
 
-/// A part of the product under fire.
 pub struct Target {
-    /// Its name: also that of its folders of inputs.
+    /// Name of the target and of its input directories.
     pub name: &'static str,
-    /// Longest input that is worth a try, in bytes.
+    /// Maximum useful input length, in bytes.
     pub bytes_max: usize,
-    /// Feeds it; panics where it breaks its word.
+    /// Runs one input, and panics if a property is violated.
     pub run: fn(&[u8]),
 }
 
@@ -28,7 +27,6 @@ const fn target(name: &'static str, bytes_max: usize, run: fn(&[u8])) -> Target 
     Target { name, bytes_max, run }
 }
 
-/// All of them.
 pub const TARGETS: &[Target] = &[
     target("apply", 2048, apply::run),
     target("conf", 2048, conf::run),
@@ -45,7 +43,7 @@ pub const TARGETS: &[Target] = &[
     target("tools", 2048, tools::run),
 ];
 
-/// The target of that name.
+/// Looks up a target by name.
 pub fn find(name: &str) -> Option<&'static Target> {
     TARGETS.iter().find(|t| t.name == name)
 }

@@ -1,6 +1,6 @@
-//! Replays every input that is checked in: those to begin with, and those that found a bug once.
+//! Replays all checked-in fuzzer inputs: the seed corpus and the regressions.
 
-// The fuzzer runs on the real machine.
+// The fuzzer uses the real clock and file system.
 #![allow(clippy::disallowed_methods)]
 
 use std::path::{Path, PathBuf};
@@ -30,10 +30,11 @@ fn every_input_passes() {
     }
 }
 
-/// Most of the time that is spent on one target.
+/// Maximum time spent on one target.
 const TIME: std::time::Duration = std::time::Duration::from_secs(2);
 
-/// A change of an input: bytes that differ, are gone, are there twice, or come from another input.
+/// Mutates an input by changing, deleting or duplicating bytes, or by splicing in bytes from
+/// another input.
 fn mutate(bytes: &mut Vec<u8>, other: &[u8], draw: &mut impl FnMut(usize) -> usize) {
     for _ in 0..=draw(4) {
         let at = draw(bytes.len() + 1);
@@ -55,8 +56,8 @@ fn mutate(bytes: &mut Vec<u8>, other: &[u8], draw: &mut impl FnMut(usize) -> usi
     }
 }
 
-/// Some seconds of what `make fuzz` does for long, without looking at what code is reached. Which
-/// inputs come is fixed; the time only says how many of them.
+/// A brief version of `make fuzz` without coverage guidance. The sequence of inputs is fixed; the
+/// time limit only determines how many run.
 #[test]
 fn changed_inputs_pass() {
     for target in TARGETS {

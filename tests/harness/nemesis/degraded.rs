@@ -1,4 +1,5 @@
-//! Faults that take longer than the usual ones to have an effect. Each returns when it is over.
+//! Faults that take longer than usual to have an effect. Each function returns after its fault has
+//! ended.
 
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ pub(super) async fn block_replication(cluster: &Cluster) {
     cluster.healed().await;
 }
 
-/// Reverts the Raft store of a follower to a copy from before a change of the configuration.
+/// Reverts the Raft store of a follower to a copy taken before a configuration change.
 pub(super) async fn revert_controller(cluster: &Cluster, choice: u64) -> Option<()> {
     let leader = cluster.settled_leader().await.index;
     let node = cluster.standbys().await.into_iter().find(|node| node.index != leader)?;

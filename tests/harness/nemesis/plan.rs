@@ -1,21 +1,20 @@
-//! A schedule of faults: a function of its seed.
+//! Generates a deterministic schedule of faults from a seed.
 
 use std::time::Duration;
 
 use super::Fault;
 
-/// Random numbers from a seed: xorshift64.
+/// Seeded xorshift64 random number generator.
 #[derive(Debug, Clone)]
 pub struct Draw(u64);
 
 impl Draw {
-    /// The same seed gives the same numbers.
     pub fn new(seed: u64) -> Draw {
-        // Neighbours would begin alike.
+        // Scramble the seed, because adjacent seeds would start with similar numbers.
         Draw(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
     }
 
-    /// A number below `n`.
+    /// Returns a number below `n`.
     pub fn below(&mut self, n: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -28,39 +27,38 @@ impl Draw {
     }
 }
 
-/// Whom it strikes: who that is, is seen when it begins.
+/// Target node of a fault, resolved when the fault starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Target {
     /// The node of the primary.
     Primary,
-    /// The node that leads the control plane.
+    /// The node of the Raft leader.
     Leader,
-    /// The node of this number.
+    /// The node with this index.
     Node(usize),
 }
 
 /// One fault of a schedule.
 #[derive(Debug, Clone)]
 pub struct Step {
-    /// When it begins, from the beginning of all.
+    /// Start time, relative to the start of the schedule.
     pub at: Duration,
-    /// How long it lasts, if it does not end by itself.
+    /// Duration, unless the fault ends automatically.
     pub lasts: Duration,
-    /// What happens.
     pub fault: Fault,
-    /// To whom.
     pub target: Target,
-    /// Chooses among processes, links and the like.
+    /// Random value that selects a process, link or similar detail.
     pub choice: u64,
 }
 
-/// Faults for so long, of these kinds: singly, in pairs of which the second falls upon the takeover of the first, and in
-/// bursts, with times between in which the cluster may heal.
+/// Returns a schedule of the given length and fault kinds. Faults come singly, in pairs whose
+/// second hits the failover of the first, and in bursts, with gaps in which the cluster can
+/// recover.
 pub fn plan(seed: u64, length: Duration, nodes: usize, kinds: &[Fault]) -> Vec<Step> {
     let mut draw = Draw::new(seed);
     let mut steps = Vec::new();
     let mut at = draw.between(0, 1000);
-    // Every kind comes before one comes again.
+    // Use every kind once before repeating any.
     let mut left: Vec<Fault> = Vec::new();
     while at < length {
         let together = [1, 1, 1, 2, 2, 3][draw.below(6) as usize];
@@ -74,7 +72,7 @@ pub fn plan(seed: u64, length: Duration, nodes: usize, kinds: &[Fault]) -> Vec<S
                 2 => Target::Leader,
                 _ => Target::Node(draw.below(nodes as u64) as usize),
             };
-            // Below and above the time of a lease.
+            // Durations range from below to above the lease TTL.
             let lasts = draw.between(200, 7000);
             steps.push(Step { at, lasts, fault, target, choice: draw.below(1 << 32) });
             at += draw.between(0, 1500);

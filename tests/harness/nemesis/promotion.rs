@@ -24,7 +24,7 @@ pub fn install_promotion_hook(cluster: &Cluster) {
 pub struct FailingPromotion(PathBuf);
 
 impl FailingPromotion {
-    /// Needs [`install_promotion_hook`].
+    /// Requires [`install_promotion_hook`].
     pub fn of(cluster: &Cluster, node: &Node) -> Self {
         let marker = cluster.dir().join(format!("refuse.{}", node.member));
         put(&marker, "", 0o644);

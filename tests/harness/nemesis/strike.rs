@@ -1,4 +1,4 @@
-//! How each fault begins, and what ends it.
+//! Starts and ends each kind of fault.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -16,26 +16,26 @@ use crate::operator;
 use crate::process::Proc;
 use crate::tree::Tree;
 
-/// Longest wait for something that a cluster in trouble may not do.
+/// Timeout for an action that a degraded cluster may never complete.
 const TRY: Duration = Duration::from_secs(5);
-/// How long the node is there and away while its network flaps.
+/// Length of each up and down phase of a flapping link.
 const FLAP: Duration = Duration::from_millis(700);
 
-/// By how many seconds a clock is set wrong.
+/// Clock offsets in seconds.
 const CLOCKS: [i64; 6] = [-86_400, -3_600, -7, 7, 3_600, 86_400];
 
-/// A fault that has begun.
+/// A fault that is in effect.
 pub struct Struck {
     node: usize,
-    /// Whether the daemon stays away until the end.
+    /// Whether the daemon stays down until the fault ends.
     pub is_down: bool,
     frozen: Vec<Proc>,
     programs: Vec<Child>,
     held: Vec<Conn>,
-    /// The nodes whose networks are cut.
+    /// Nodes with network rules to remove.
     cut: Vec<usize>,
     is_full: bool,
-    /// Whether its disk stands still. Then nothing of it can be ended or begun.
+    /// Whether the node's disk is frozen. Its processes can then be neither stopped nor started.
     pub is_hung: bool,
     slow: Option<Stutter>,
     is_clock_set: bool,
@@ -65,12 +65,12 @@ impl Struck {
         }
     }
 
-    /// Whose node it is.
+    /// Returns the index of the affected node.
     pub fn node(&self) -> usize {
         self.node
     }
 
-    /// Whether there is something to end.
+    /// Checks whether anything has to be undone.
     pub fn lasts(&self) -> bool {
         let disk = self.is_full || self.is_hung;
         let person = self.promotion.is_some() || self.is_paused || self.is_clock_set;
@@ -79,7 +79,7 @@ impl Struck {
         others || !(self.frozen.is_empty() && self.programs.is_empty() && self.held.is_empty())
     }
 
-    /// Ends it. A daemon that was kept away is started by whoever supervises.
+    /// Ends the fault. The caller must restart a daemon that was kept down.
     pub async fn end(self, cluster: &Cluster, disks: &[Option<HangingDisk>]) {
         drop(self.line);
         drop(self.promotion);
@@ -88,7 +88,7 @@ impl Struck {
         }
         self.cut.iter().for_each(|node| cluster.network().heal(*node));
         if let Some(Some(disk)) = disks.get(self.node) {
-            // One that is slow goes on by itself once it is dropped.
+            // A slow disk thaws when its guard is dropped.
             if self.is_hung && self.slow.is_none() {
                 disk.thaw();
             }
@@ -112,7 +112,7 @@ impl Struck {
     }
 }
 
-/// Begins it; `None` where that is not possible now.
+/// Starts `fault` on `node`. Returns `None` if that is not possible now.
 pub async fn strike(
     cluster: &Cluster,
     node: &Node,
@@ -211,7 +211,7 @@ pub async fn strike(
             struck.programs = (0..4).filter_map(|_| busy()).collect();
         }
         Fault::DiskBusy => {
-            // One process, so that it ends with its number.
+            // Use `exec`, so that killing the one PID stops the load.
             let text = "exec python3 -c 'import os\nwhile True:\n f = open(\"busy\", \"wb\")\n \
                         f.write(bytes(16 << 20)); f.flush(); os.fsync(f.fileno())'";
             struck.programs = shell(text, cluster).into_iter().collect();
@@ -241,14 +241,14 @@ pub async fn strike(
         Fault::StoreDamaged => {
             node.kill_everything().await;
             damage(&node.state_dir().join("raft"), choice)?;
-            // It may notice, or not come to that place: in neither case may it do harm.
+            // The node may or may not read the damaged bytes. It must do no harm in either case.
             node.start();
             tokio::time::sleep(TRY).await;
             node.kill_everything().await;
             operator::replace_controller(cluster, node).await;
         }
         Fault::DataLost => {
-            // PostgreSQL would go on with files that have no name any more.
+            // Kill first, because PostgreSQL would keep using the unlinked files.
             node.kill_everything().await;
             std::fs::remove_dir_all(node.data_dir()).ok()?;
         }
@@ -305,7 +305,7 @@ pub async fn strike(
     Some(struck)
 }
 
-/// The processes whose titles have one of these words.
+/// Returns the processes whose title contains one of `words`.
 fn of(tree: &Tree, words: &[&str]) -> Vec<Proc> {
     let named = |p: &Proc| {
         let title = p.title();
@@ -314,7 +314,7 @@ fn of(tree: &Tree, words: &[&str]) -> Vec<Proc> {
     tree.processes().into_iter().filter(named).collect()
 }
 
-/// Everything of PostgreSQL: the init ignores what others send.
+/// Returns all processes of the tree except init, which ignores signals.
 fn inside(tree: &Tree) -> Vec<Proc> {
     tree.processes().into_iter().filter(|p| *p != tree.init).collect()
 }
@@ -336,7 +336,7 @@ async fn freeze(processes: Vec<Proc>) -> Option<Vec<Proc>> {
     (!processes.is_empty()).then_some(processes)
 }
 
-/// Fails where the kernel has no such rule.
+/// Applies a network fault to node `i`. Fails if the kernel does not support the rule.
 fn cut(network: &PrivateNetwork, i: usize, fault: Fault, choice: u64) -> Result<(), String> {
     let peers: Vec<usize> = (0..network.count()).filter(|p| *p != i).collect();
     let for_each = |rule: &dyn Fn(&str) -> String| {
@@ -365,7 +365,8 @@ fn cut(network: &PrivateNetwork, i: usize, fault: Fault, choice: u64) -> Result<
     Ok(())
 }
 
-/// Cuts links among all nodes, as seen from node `i`, and returns where. Among three that would be the cut of one, or none.
+/// Partitions the network relative to node `i` and returns the affected nodes. Needs more than
+/// three nodes: with three it would isolate one node or none.
 fn divide(network: &PrivateNetwork, i: usize, fault: Fault) -> Option<Vec<usize>> {
     let count = network.count();
     (count > 3).then_some(())?;
@@ -381,8 +382,8 @@ fn divide(network: &PrivateNetwork, i: usize, fault: Fault) -> Option<Vec<usize>
     Some((0..count).collect())
 }
 
-/// A standby comes back with the data that it had a moment ago. Nobody can keep a commit that is on no other disk, so nothing
-/// else happens until the standby has all again.
+/// Restarts a standby with the data it had a moment earlier. A commit that is on no other disk
+/// cannot be saved, so no other fault starts until the standby has caught up.
 async fn lose_synced_log(cluster: &Cluster, choice: u64) -> Option<()> {
     let standbys = cluster.standbys().await;
     let node = standbys.get(choice as usize % standbys.len().max(1))?;
@@ -404,7 +405,7 @@ async fn lose_synced_log(cluster: &Cluster, choice: u64) -> Option<()> {
     is_copied.then_some(())
 }
 
-/// Unplugs and plugs in again until it is aborted.
+/// Spawns a task that toggles the node's link until aborted.
 fn flap(cluster: &Cluster, i: usize) -> tokio::task::JoinHandle<()> {
     let switch = cluster.network().switch(i);
     tokio::spawn(async move {
@@ -415,7 +416,7 @@ fn flap(cluster: &Cluster, i: usize) -> tokio::task::JoinHandle<()> {
     })
 }
 
-/// Turns bits around in the middle of one of the files with content, as a disk that fails does.
+/// Inverts up to 64 bytes in one non-empty file of the store, like a failing disk.
 fn damage(store: &Path, choice: u64) -> Option<()> {
     let entries = std::fs::read_dir(store).ok()?.flatten();
     let mut files: Vec<_> = entries.map(|e| e.path()).collect();
@@ -429,7 +430,7 @@ fn damage(store: &Path, choice: u64) -> Option<()> {
     std::fs::write(path, content).ok()
 }
 
-/// A program beside the cluster, in its directory: it ends with it.
+/// Runs a shell command in the cluster's directory, so that it is killed with the cluster.
 fn shell(text: &str, cluster: &Cluster) -> Option<Child> {
     let mut command = Command::new("/bin/sh");
     command.args(["-c", text]).current_dir(cluster.dir());
@@ -445,7 +446,7 @@ async fn take_all(node: &Node) -> Vec<Conn> {
     held
 }
 
-/// What somebody types into `psql` on that node. The session is open yet.
+/// Runs `sql` as the superuser on the node and returns the session, still open.
 async fn by_hand(node: &Node, sql: &str) -> Option<Conn> {
     let conn = tokio::time::timeout(TRY, Conn::open(&client::superuser(node))).await.ok()?.ok()?;
     tokio::time::timeout(TRY, conn.rows(sql)).await.ok()?.ok()?;
@@ -453,7 +454,7 @@ async fn by_hand(node: &Node, sql: &str) -> Option<Conn> {
 }
 
 async fn ask(cluster: &Cluster, words: &[&str]) {
-    // Refused or not, and late or not: operators see what they get.
+    // Refusals and timeouts are ignored, as they are expected under faults.
     let words = [&["--timeout", "5s"], words].concat();
     let _ = tokio::time::timeout(TRY * 2, cluster.hactl(&words)).await;
 }

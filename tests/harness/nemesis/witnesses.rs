@@ -1,7 +1,7 @@
-//! Faults after which a standby does not have the WAL that was acknowledged in its name.
+//! Faults that leave a standby without WAL that it acknowledged.
 //!
-//! Each one stops the other standbys, so that its standby is the only witness of some commits, and then kills the primary. It
-//! returns when the cluster has healed.
+//! Each fault freezes the other standbys, so that its standby is the only witness of some commits,
+//! and then kills the primary. It returns when the cluster is healthy again.
 
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::os::unix::process::CommandExt;
@@ -45,7 +45,8 @@ pub fn damage_wal(node: &Node, marker: &str) -> bool {
     })
 }
 
-/// The command that runs PostgreSQL on a copied data directory, with only a socket on port 5599 in that directory.
+/// Builds the command that runs PostgreSQL on a copied data directory, listening only on a Unix
+/// socket for port 5599 in that directory.
 pub fn postgres_on_copy(data: &Path) -> Command {
     let owner = std::fs::metadata(data).expect("a copy");
     let _ = std::fs::remove_file(data.join("postmaster.pid"));
@@ -56,7 +57,7 @@ pub fn postgres_on_copy(data: &Path) -> Command {
     command
 }
 
-/// A standby that is not on the leader's node.
+/// Picks a standby that is not on the leader's node.
 async fn choose_standby(cluster: &Cluster) -> Option<&Node> {
     let leader = cluster.settled_leader().await.index;
     cluster.standbys().await.into_iter().find(|node| node.index != leader)

@@ -1,17 +1,18 @@
-//! Who may call a control plane: on a node, with a key, and with nothing.
+//! Tests of API access control: through the local socket, with an API token, and without
+//! credentials.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use quorate_harness::{Cluster, HEAL, Hactl, Node, Options, SOON, until};
 
-/// `hactl` of root on a node, which asks nobody but the socket there.
+/// Runs `hactl` as root on a node, using only the local socket.
 async fn on(cluster: &Cluster, node: &Node, arguments: &[&str]) -> Hactl {
     let socket = format!("unix:{}", node.state_dir().join("run/api.sock").display());
     cluster.hactl_with(arguments, &[("HACTL_ENDPOINTS", &socket)]).await
 }
 
-/// `hactl` of somebody elsewhere, whose settings are in this directory.
+/// Runs `hactl` as a remote user whose configuration is in `settings`.
 async fn with(cluster: &Cluster, settings: &Path, arguments: &[&str]) -> Hactl {
     let environment = [("HACTL_ENDPOINTS", ""), ("XDG_CONFIG_HOME", settings.to_str().unwrap())];
     cluster.hactl_with(arguments, &environment).await
@@ -27,7 +28,7 @@ fn refused(answer: &Hactl, rule: &str) {
     assert!(answer.stderr.contains(&format!("rule: {rule}")), "{answer:?}");
 }
 
-/// A key of this name and role, and the settings of its owner.
+/// Creates an API token with this name and role, and returns its owner's configuration directory.
 async fn key(cluster: &Cluster, name: &str, role: &str) -> PathBuf {
     let settings = cluster.dir().join(name);
     let file = settings.join("quorate/hactl.toml");
@@ -42,7 +43,7 @@ async fn key(cluster: &Cluster, name: &str, role: &str) -> PathBuf {
 async fn only_those_who_may_change_a_closed_control_plane() {
     let options = Options { prepared: false, ..Options::default() };
     let cluster = Cluster::start("only_those_who_may", &options).await;
-    // A new control plane encrypts by itself.
+    // A new control plane enables encryption automatically.
     until("encryption between nodes is required", HEAL, || async {
         let answer = on(&cluster, &cluster.nodes[0], &["access", "-o", "json"]).await.json()?;
         (answer["encryption"] == "required").then_some(())
@@ -58,17 +59,17 @@ async fn only_those_who_may_change_a_closed_control_plane() {
         assert!(closed.stderr.contains(told), "{told}: {closed:?}");
     }
 
-    // Everybody on every node, whoever leads.
+    // The local socket works on every node, whichever is the leader.
     for node in &cluster.nodes {
         must(&on(&cluster, node, &["status"]).await);
         must(&on(&cluster, node, &["pause", "--for", "1h", "--yes"]).await);
         must(&on(&cluster, node, &["resume"]).await);
     }
-    // With nothing: nothing, not even to look.
+    // Without credentials, even reads are refused.
     for arguments in [&["status"][..], &["switchover", "--yes"], &["config", "show"]] {
         refused(&cluster.hactl(arguments).await, "access.closed");
     }
-    // Each role what it may, and what the next one may.
+    // Each role may run its own commands, but not those of the next role.
     let loss = ["failover", "--accept-data-loss", "--yes"];
     let snapshot = cluster.dir().join("state.snapshot");
     let save = ["snapshot", "save", snapshot.to_str().unwrap()];
@@ -85,7 +86,7 @@ async fn only_those_who_may_change_a_closed_control_plane() {
     must(&with(&cluster, &admin, &["config", "set", "work_mem=8MB", "--yes"]).await);
     must(&with(&cluster, &admin, &save).await);
 
-    // Who it was is known, whatever he calls himself.
+    // The audit log records the authenticated caller, not a self-declared name.
     let log = with(&cluster, &admin, &["access", "log", "-o", "json"]).await;
     let log = log.json().unwrap();
     let by = |text: &str| {
@@ -103,14 +104,14 @@ async fn only_those_who_may_change_a_closed_control_plane() {
         .collect();
     assert!(pauses[0].starts_with("otto (key) from "), "{pauses:?}");
 
-    // A key that is removed opens nothing, at once and everywhere.
+    // A removed token is rejected promptly on all nodes.
     must(&with(&cluster, &admin, &["access", "remove", "vera"]).await);
     until("the key is known to be removed", SOON, || async {
         let answer = with(&cluster, &viewer, &["status"]).await;
         answer.stderr.contains("rule: access.key").then_some(())
     })
     .await;
-    // And a file that others may read is not used.
+    // A configuration file that others can read is refused.
     let file = operator.join("quorate/hactl.toml");
     std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o644)).unwrap();
     let open = with(&cluster, &operator, &["status"]).await;

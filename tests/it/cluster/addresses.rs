@@ -1,10 +1,10 @@
-//! The address that moves with the primary.
+//! Tests of the virtual IP that follows the primary.
 
 use quorate_harness::{Cluster, HEAL, Options, PrivateNetwork, put, until};
 
 const ADDRESS: &str = "10.99.0.200";
 
-/// Which nodes have the address, by what their kernels say.
+/// Returns the nodes whose kernel has the virtual IP configured.
 fn holders(cluster: &Cluster) -> Vec<usize> {
     let has = |i: &usize| cluster.network().has_address(*i, ADDRESS);
     (0..cluster.nodes.len()).filter(has).collect()
@@ -40,7 +40,7 @@ fn an_address_moves_with_the_primary() {
                     assert_eq!(cluster.switchover(&next).await.code, 0);
                 }
                 "the death of the node" => primary.kill_everything().await,
-                // Nobody is left there who could take the address away.
+                // No daemon remains on that node to remove the address.
                 _ => primary.kill_daemon().await,
             }
             until("clients reach another primary", HEAL, || async {

@@ -1,4 +1,4 @@
-//! An existing PostgreSQL comes under management, with its rows and its settings.
+//! Tests of adopting an existing PostgreSQL server with its data and settings.
 
 mod former;
 mod old;
@@ -37,7 +37,7 @@ async fn goods(cluster: &Cluster, node: &Node) -> String {
     cluster.superuser(node.index).await.must("SELECT count(*) || ' ' || max(id) FROM goods").await
 }
 
-/// One server of Debian's with rows and settings; the others are new and are copied from it.
+/// Adopts one Debian server with data and settings. The other members are cloned from it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_server() {
     if quorate_harness::given_bin_dir().is_some() {
@@ -46,7 +46,7 @@ async fn a_single_server() {
         );
     }
     let options = adopting(3);
-    // Goes after the cluster, whose data it names.
+    // Declared first so that it is dropped after the cluster, whose data it refers to.
     let debian = Debian::new();
     let cluster = Cluster::prepare("a_single_server", &options);
     let cluster = &cluster;
@@ -131,10 +131,10 @@ async fn a_single_server() {
     let before = cluster.healed().await;
     cluster.primary().await.kill_everything().await;
     cluster.new_epoch(before.epoch()).await;
-    // Given back to Debian, which would start it at boot.
+    // Hand the server back to Debian, which would start it at boot.
     let given_back = Command::new("sh").arg(&undo).status().expect("sh");
     assert!(given_back.success() && debian.start_mode() == "auto");
-    // What it was adopted by is of no use any more.
+    // The `adopt` option is no longer needed.
     let config = cluster.node_of("b").config();
     let text = std::fs::read_to_string(&config).expect("a configuration");
     put(&config, &text.replace("adopt = true", ""), 0o644);
@@ -152,7 +152,7 @@ async fn a_single_server() {
     eprintln!(
         "-- a server that is started by hand on a managed directory is left alone, and told of"
     );
-    // One that never led: what it is started as is seen from its data then.
+    // Pick a member that was never primary, so that its data shows the role it was started in.
     let never_led = |n: &&Node| n.member != "b";
     let standby = cluster.standbys().await.into_iter().find(never_led).expect("a standby");
     standby.kill_everything().await;
@@ -177,7 +177,7 @@ async fn a_single_server() {
     cluster.healed().await;
 }
 
-/// A copy of the primary, which streams from it.
+/// Clones the primary and starts the clone as a streaming standby.
 fn copy<'a>(cluster: &Cluster, node: &'a Node, primary: &Old<'_>) -> Old<'a> {
     let standby = Old::place(cluster, node);
     let into = node.data_dir();
@@ -191,8 +191,8 @@ async fn dry_run(cluster: &Cluster, more: &[&str]) -> Hactl {
     cluster.hactl(&[&["cluster", "adopt", "--dry-run"], more].concat()).await
 }
 
-/// A primary with standbys; which is which is proven by what they hold, or the operator's word. Then
-/// the same data comes into another life of the cluster.
+/// Adopts a primary with standbys. The primary is determined from the data or named by the
+/// operator. Then a re-created cluster adopts the same data.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_primary_with_a_standby() {
     let options = adopting(3);
@@ -211,7 +211,7 @@ async fn a_primary_with_a_standby() {
     })
     .await;
     crashed.end("immediate");
-    // The primary first, so that the standby has its last record.
+    // Stop the primary first, so that the standby receives its last record.
     primary.stop();
     standby.stop();
     for node in [a, b] {

@@ -1,5 +1,5 @@
-//! The operator's archive over changes of the primary: a plain PostgreSQL that is restored from it
-//! has every row that was acknowledged.
+//! Tests of a user-configured WAL archive across failovers and switchovers. A plain PostgreSQL
+//! restored from it must have every acknowledged row.
 
 mod back;
 mod standalone;
@@ -13,7 +13,7 @@ use quorate_harness::{Cluster, HEAL, Mode, Options, until};
 
 use store::Store;
 
-/// A required hook that declines promotions for as long as a file is there.
+/// Creates a required hook that rejects promotions while the returned file exists.
 fn declining(dir: &Path) -> (PathBuf, Vec<String>) {
     let (program, refuse) = (dir.join("hook"), dir.join("refuse"));
     std::fs::write(&program, format!("#!/bin/sh\ntest ! -e {}\n", refuse.display())).expect("hook");

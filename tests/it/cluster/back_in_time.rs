@@ -1,13 +1,14 @@
-//! A whole cluster goes back to an earlier moment where it is, and from there to what was given up by that.
+//! Tests of in-place point-in-time recovery (PITR) of a whole cluster, including to an abandoned
+//! timeline.
 
 use quorate_harness::{Cluster, HEAL, Hactl, Options, until};
 
-/// Takes the cluster back, from the node of this member.
+/// Restores the cluster in place from this member's node.
 async fn restore(cluster: &Cluster, member: &str, aim: &[&str]) -> Hactl {
     let file = cluster.node_of(member).config();
     let file = file.to_str().expect("a path");
     let command = [&["restore", "--in-place", "--config", file, "--cluster", "main"], aim].concat();
-    // What was written a moment ago is on its way to the site.
+    // The latest WAL may not have reached the repository yet.
     until("the moment can be reached", HEAL, || async {
         let looked = cluster.hactl(&[&command[..], &["--dry-run"]].concat()).await;
         (looked.code == 0).then(|| assert!(looked.stdout.contains("Unlogged"), "{looked:?}"))
@@ -20,7 +21,7 @@ async fn restore(cluster: &Cluster, member: &str, aim: &[&str]) -> Hactl {
     back
 }
 
-/// Whether every member has exactly these rows, and nothing else.
+/// Waits until every member has exactly these rows.
 async fn all_have(cluster: &Cluster, rows: &str) {
     for node in &cluster.nodes {
         let conn = cluster.superuser(node.index).await;

@@ -1,14 +1,15 @@
-//! Backups of a whole cluster: all nodes and their disks are lost, and every row that was acknowledged comes back.
+//! End-to-end backup tests: after all nodes and their disks are lost, every acknowledged row is
+//! restored.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use quorate_harness::{Cluster, HEAL, Hactl, Mode, Options, restored, until};
 
-/// What a restored server is asked on trial.
+/// The query that a test restore runs.
 const QUERY: &str = "verify_query = \"SELECT count(*) > 0 FROM q_rows\"";
 
-/// Changes the middle of every pack of all clusters at a site.
+/// Corrupts the middle of every pack file in a repository.
 fn spoil(dir: &Path) {
     use std::os::unix::fs::FileExt as _;
     for entry in std::fs::read_dir(dir).expect("a directory").flatten() {
@@ -27,7 +28,7 @@ fn spoil(dir: &Path) {
 async fn everything_comes_back_after_all_nodes_are_lost() {
     let dir = restored::place();
     let site = dir.path().join("site");
-    // A tool of the operator's has its turn as well.
+    // The operator's backup command runs as well.
     let tool = dir.path().join("tool");
     std::fs::create_dir(&tool).expect("mkdir");
     let all = std::os::unix::fs::PermissionsExt::from_mode(0o777);
@@ -46,7 +47,7 @@ async fn everything_comes_back_after_all_nodes_are_lost() {
     eprintln!("-- the daemon comes first for a processor, and nothing that it starts does");
     let node = &cluster.nodes[0];
     let keeper = until("it runs", HEAL, || async { node.keeper() }).await;
-    // SAFETY: both take numbers alone.
+    // SAFETY: both calls take only integers.
     let share = |pid: i32| unsafe {
         (libc::getpriority(libc::PRIO_PROCESS, pid as u32), libc::getsid(pid) == pid)
     };
@@ -144,7 +145,7 @@ fn restored_checksums(dir: &Path) -> String {
     restored::checksums_in(dir.join("restored").to_str().expect("UTF-8"))
 }
 
-/// `hactl` on the node of the primary.
+/// Runs `hactl` on the primary's node.
 async fn on_primary(cluster: &Cluster, arguments: &[&str]) -> Hactl {
     let file = cluster.primary().await.config();
     cluster.hactl(&[arguments, &["--config", file.to_str().expect("UTF-8")]].concat()).await
@@ -158,7 +159,7 @@ async fn take_one(cluster: &Cluster) -> Hactl {
     .await
 }
 
-/// An empty directory of PostgreSQL's user.
+/// Creates an empty tablespace directory owned by `postgres`.
 fn space(dir: &Path, name: &str) -> String {
     let path = dir.join(name).to_str().expect("UTF-8").to_owned();
     let made = std::process::Command::new("install").args(["-d", "-o", "postgres", &path]).status();
@@ -171,7 +172,7 @@ async fn a_restore_beside_a_member_reaches_every_kind_of_target_and_spares_its_f
     let dir = restored::place();
     let backup = restored::section(dir.path(), 0);
     let member = vec![backup.clone()];
-    // One member, since a tablespace has the same path on all.
+    // One member only, because a tablespace has the same path on all members.
     let options = Options { nodes: 1, member, ..Options::default() };
     let cluster = &Cluster::start("every_kind_of_target", &options).await;
     let conn = cluster.superuser(0).await;
@@ -275,7 +276,8 @@ async fn a_site_that_is_away_costs_no_more_log_than_the_operator_allows() {
         Options { nodes: 1, member: vec![backup.clone()], parameters, ..Options::default() };
     let cluster = &Cluster::start("log_bytes_max", &options).await;
     let conn = cluster.superuser(0).await;
-    // So little log stays by itself that a checkpoint before that would leave the first backup without its own.
+    // So little WAL is retained by default that a checkpoint before the slot exists would remove
+    // WAL that the first backup needs.
     until("log is kept for the site", HEAL, || async {
         let ask = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'quorate__archive'";
         (conn.must(ask).await == "1").then_some(())
@@ -339,7 +341,7 @@ async fn a_site_that_is_away_costs_no_more_log_than_the_operator_allows() {
     assert!(refused.code == 1 && refused.stderr.contains("may lie in it"), "{refused:?}");
 }
 
-/// Names of the objects of a site, in folders of this kind.
+/// Returns the names of a repository's objects in directories of this kind.
 fn objects(site: &Path, below: &Path, kind: &str) -> BTreeSet<PathBuf> {
     let of = |name: PathBuf| match site.join(&name).is_dir() {
         true => objects(site, &name, kind),

@@ -73,7 +73,7 @@ async fn backups_keep_privileges_apart_and_know_their_repository() {
     eprintln!("-- the disk is unmounted while the backup process restarts, and comes back");
     let keeper =
         until("the backup process runs", HEAL, || async { cluster.nodes[0].keeper() }).await;
-    // A rename, unlike an unmount, does not wait for a write that is under way.
+    // Unlike an unmount, a rename does not wait for a write in progress.
     keeper.freeze().await;
     fs::rename(&repository, &disk).unwrap();
     fs::create_dir(&repository).unwrap();

@@ -1,4 +1,5 @@
-//! A cluster comes to life: what is made, with which rights, and what PostgreSQL runs with.
+//! Tests of bootstrapping a cluster: what is created, with which permissions, and with which
+//! PostgreSQL settings.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -13,7 +14,7 @@ async fn a_new_cluster_is_complete() {
     let since = Instant::now();
     let writer = cluster.writer(Mode::Fresh);
 
-    // One life of data: made once, by one member, and the others are copies of it.
+    // One member runs initdb, once, and the others are cloned from it.
     let history = cluster.history().await;
     let count = |kind: &str| history.iter().filter(|e| !e["kind"][kind].is_null()).count();
     assert_eq!(count("bootstrap_started"), 1, "{history:#?}");
@@ -41,13 +42,13 @@ async fn a_new_cluster_is_complete() {
         ] {
             assert_eq!(conn.must(&format!("SHOW {setting}")).await, value, "{setting}");
         }
-        // The default of 5 s is what a promotion can sleep for.
+        // With the default of 5 s, a promotion could sleep that long.
         let retry = "SELECT setting::int <= 100 FROM pg_settings \
                      WHERE name = 'wal_retrieve_retry_interval'";
         assert_eq!(conn.must(retry).await, "t", "{}", node.member);
         let names_setting = conn.must("SHOW synchronous_standby_names").await;
         assert!(!names_setting.is_empty() && !names_setting.contains('*'), "{names_setting}");
-        // A slot for every other member on every member, and none for itself.
+        // Every member has a slot for each other member, and none for itself.
         let mut others: Vec<&str> = names.clone();
         others.retain(|n| *n != node.member);
         let what = format!("slots of {others:?} on {}", node.member);
@@ -60,13 +61,13 @@ async fn a_new_cluster_is_complete() {
             (slots.len() == others.len() && others.iter().all(has)).then_some(())
         })
         .await;
-        // An inactive slot must not hold back cleaning for ever.
+        // An inactive slot must not hold back vacuum indefinitely.
         let pinned = "SELECT count(*) FROM pg_replication_slots WHERE NOT active \
                       AND xmin IS NOT NULL";
         assert_eq!(conn.must(pinned).await, "0", "{}", node.member);
     }
 
-    // Timelines are epochs; the first is never led.
+    // Timeline IDs equal epochs. Timeline 1 never has a primary.
     let primary = cluster.primary().await;
     let conn = cluster.superuser(primary.index).await;
     let timeline = conn.must("SELECT timeline_id FROM pg_control_checkpoint()").await;
@@ -80,7 +81,7 @@ async fn a_new_cluster_is_complete() {
     for node in &cluster.nodes {
         let hba = fs::read_to_string(node.data_dir().join("pg_hba.conf")).expect("pg_hba.conf");
         let rules: Vec<&str> = hba.lines().filter(|l| !l.starts_with('#')).collect();
-        // Only the agent comes without a password, as the user of the operating system that it is.
+        // Only the agent logs in without a password, by peer authentication.
         let by_password = |r: &&str| r.ends_with("scram-sha-256");
         let others: Vec<&&str> = rules.iter().filter(|r| !by_password(r)).collect();
         assert_eq!(others, [&"local all \"quorate_agent\" peer map=quorate"]);
@@ -106,18 +107,18 @@ fn mode(path: &Path) -> u32 {
     fs::metadata(path).expect("it is there").permissions().mode() & 0o777
 }
 
-/// What nobody but its owner may read.
+/// Returns the secrets that only their owner may read.
 pub(super) fn secrets(dir: &Path) -> Vec<String> {
     ["secret", "superuser"].map(|f| fs::read_to_string(dir.join(f)).expect("a secret")).to_vec()
 }
 
-/// No file below `dir` that others can read holds a password: neither ours nor the derived ones,
-/// which stand in password files in the form `host:port:database:user:password`.
+/// Checks that no file below `dir` that others can read contains a password, whether configured or
+/// derived. Derived passwords are in password files of the form `host:port:database:user:password`.
 fn no_secret_is_open(dir: &Path, secrets: &[String]) {
     let mut password_files = 0;
     for path in files(dir) {
         let Ok(meta) = fs::metadata(&path) else { continue };
-        // The data files are PostgreSQL's own; its directory is closed as a whole.
+        // Skip PostgreSQL's data directory, which is protected as a whole.
         if path.components().any(|c| c.as_os_str() == "main") || meta.size() > 1 << 20 {
             continue;
         }

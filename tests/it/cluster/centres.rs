@@ -75,7 +75,8 @@ async fn checksums(cluster: &Cluster) -> String {
     restored::checksums(&cluster.superuser(cluster.primary().await.index).await).await
 }
 
-/// Waits until the members' data follows the other data centre, and has everything until `row` was written.
+/// Waits until the backup summary in the status starts with `whom`, which says what the standby
+/// cluster follows.
 async fn follows(cluster: &Cluster, whom: &str) {
     until(&format!("it follows {whom}"), HEAL, || async {
         let status = cluster.hactl(&["status", "-o", "json"]).await.json()?;
@@ -85,12 +86,13 @@ async fn follows(cluster: &Cluster, whom: &str) {
     .await;
 }
 
-/// Waits for the member that will be promoted: the status may speak of another one.
+/// Waits until the member that will be promoted replays WAL. The summary may describe another
+/// member.
 async fn replays(cluster: &Cluster) {
     first_member(cluster, "it replays", |member| member["following"].is_object()).await;
 }
 
-/// Ends the cluster on its primary's node, and returns the token.
+/// Demotes the cluster from its primary's node and returns the demotion token.
 async fn demote(cluster: &Cluster) -> String {
     let config = cluster.primary().await.config();
     let config = config.to_str().expect("UTF-8");
@@ -145,7 +147,7 @@ async fn a_cluster_moves_to_another_data_centre_and_back() {
     let writer = first.writer(Mode::Fresh);
     first.rows_flow(30).await;
     export_key(&first, &key).await;
-    // From its creation on it may follow as well.
+    // Once it exists, the first cluster may also become a standby cluster.
     for node in first.member_nodes() {
         let text = std::fs::read_to_string(node.config()).expect("a file");
         put(&node.config(), &text.replace("[backup]", "follow = true\n[backup]"), 0o644);
@@ -260,7 +262,8 @@ async fn a_cluster_moves_to_another_data_centre_and_back() {
     let promoted = promote(&second, &["--accept-data-loss"]).await;
     assert_eq!(promoted.code, 0, "{promoted:?}");
     let led = second.healed().await.epoch();
-    // Both may have gone on where the same log ended, and the first one may go on counting.
+    // Both data centers may have continued from the same end of WAL, and the first may still
+    // advance its epoch.
     assert!(led > lost + 5, "{lost} and {led}");
     assert_eq!(checksums(&second).await, sums);
 
@@ -397,7 +400,8 @@ async fn the_cluster_configuration_comes_back_after_all_nodes_are_lost() {
     must(&new, &resume).await;
 }
 
-/// Waits until both members of the other data centre stream from the primary, and have all that it has written by now.
+/// Waits until both members of the standby cluster stream from the primary and have flushed all its
+/// current WAL.
 async fn is_streamed(cluster: &Cluster) {
     let conn = cluster.superuser(cluster.primary().await.index).await;
     let end = conn.must("SELECT pg_current_wal_flush_lsn()").await;
@@ -414,7 +418,7 @@ async fn on_primary(cluster: &Cluster, sql: &str) -> String {
 
 const PASSWORD: &str = "it's: right";
 
-/// A data centre that leads, and one that is to stream from it by this password.
+/// Starts a primary cluster, and a standby cluster that streams from it with the given password.
 async fn streaming(dir: &Path, given: &str) -> (Cluster, Cluster) {
     let [key, password] = ["key", "password"].map(|name| dir.join(name));
     let backup = restored::section(dir, 24);
@@ -451,7 +455,7 @@ async fn a_member_is_promoted_without_the_log_that_the_other_data_centre_gave_up
     on_primary(&first, "DROP TABLE kept").await;
     is_streamed(&first).await;
     restored::is_sent(&first).await;
-    // It hears of the next epoch only with its promotion.
+    // The standby learns of the next epoch only during its promotion.
     let keeper = second.nodes[0].keeper().expect("a process for backups");
     keeper.freeze().await;
     let config = first.nodes[0].config();
@@ -468,7 +472,7 @@ async fn a_member_is_promoted_without_the_log_that_the_other_data_centre_gave_up
     assert_eq!(on_primary(&second, "SELECT count(*) FROM kept").await, "0");
 }
 
-/// Where the site in `dir` has the cluster.
+/// Returns the cluster's directory in the repository below `dir`.
 async fn place_of(cluster: &Cluster, dir: &Path) -> PathBuf {
     let system = on_primary(cluster, "SELECT system_identifier FROM pg_control_system()").await;
     dir.join("site/main").join(system)
@@ -545,7 +549,7 @@ async fn a_promotion_that_is_killed_in_its_replay_or_just_after_it_is_typed_agai
     for node in &first.nodes {
         node.kill_everything().await;
     }
-    // What followed is killed as well, when it is too late for it to be started again.
+    // Also kill the backup process that was following, once it is too late for it to restart.
     let keeper = second.nodes[0].keeper().expect("a process for backups");
     keeper.freeze().await;
     let (data, config) = (second.nodes[0].data_dir(), second.nodes[0].config());
@@ -564,7 +568,7 @@ async fn a_promotion_that_is_killed_in_its_replay_or_just_after_it_is_typed_agai
     for moment in [&replays as &dyn Fn() -> bool, &opened] {
         let typed = ["cluster", "promote", "main", "--yes", "--accept-data-loss", "--config"];
         let mut hactl = second.hactl_command(&typed).arg(&config).spawn().expect("hactl");
-        // It stands still while it is looked at, and so hardly gets past the moment.
+        // Stop the process during each check, so that it barely gets past the target moment.
         let (process, begun) = (Proc::find(hactl.id() as i32).expect("hactl"), Instant::now());
         while !moment() && hactl.try_wait().expect("a child").is_none() {
             assert!(begun.elapsed() < HEAL, "the promotion does not get on");
@@ -590,7 +594,7 @@ async fn a_promotion_that_is_killed_in_its_replay_or_just_after_it_is_typed_agai
     assert_eq!(checksums(&second).await, sums);
 }
 
-/// All files below a directory.
+/// Returns all files below a directory.
 fn files(dir: &Path) -> BTreeSet<PathBuf> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|e| e.path());
     entries.flat_map(|path| if path.is_dir() { files(&path) } else { [path].into() }).collect()

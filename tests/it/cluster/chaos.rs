@@ -1,7 +1,8 @@
-//! Faults of all kinds, drawn from a seed, one upon another; then they end, and it has to heal.
+//! Chaos test: overlapping faults of all kinds, drawn from a seed, after which the cluster must
+//! heal.
 //!
-//! `make chaos` runs it for longer, with a disk that fills up, and keeps what it has seen. A seed repeats the schedule;
-//! real processes are never quite the same again.
+//! `make chaos` runs it for longer, adds a disk that fills up, and saves the results. A seed
+//! reproduces the schedule, but real processes never behave exactly the same.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -15,18 +16,18 @@ use quorate_harness::{
     Writer, restored,
 };
 
-/// How often is looked whether a fault is to begin or to end, and whether a daemon has to be started.
+/// Interval for starting and ending faults and for restarting daemons.
 const TICK: Duration = Duration::from_millis(50);
 
-/// What a run leaves to read.
+/// The timeline and artifacts of a run.
 struct Record<'a> {
     cluster: &'a Cluster,
     begun: Instant,
     text: String,
-    /// Where it is kept; nowhere if nobody asked for it.
+    /// Output directory; `None` if no output was requested.
     dir: Option<PathBuf>,
     lists: Lists,
-    /// The kinds of faults that have not struck yet.
+    /// Fault kinds that have not been injected yet.
     spared: Vec<Fault>,
 }
 
@@ -44,7 +45,7 @@ impl Record<'_> {
 }
 
 impl Drop for Record<'_> {
-    /// Also after a failure: then it is needed.
+    /// Also writes the artifacts after a failure, when they are needed most.
     fn drop(&mut self) {
         let Some(dir) = &self.dir else { return };
         let verdict = if std::thread::panicking() { "FAILED" } else { "passed" };
@@ -57,7 +58,7 @@ impl Drop for Record<'_> {
     }
 }
 
-/// Who is struck; as far as somebody knows at such a time.
+/// Resolves the target of a fault from the current status. Falls back to the first node.
 async fn whom(cluster: &Cluster, target: Target) -> &Node {
     let status = match target {
         Target::Node(at) => return &cluster.nodes[at % cluster.nodes.len()],
@@ -76,7 +77,7 @@ async fn is_whole(cluster: &Cluster) -> bool {
     cluster.status().await.is_some_and(|status| status.unhealthy(cluster.nodes.len()).is_none())
 }
 
-/// What a supervisor of services does: a daemon that has ended is started again, unless it is to stay away.
+/// Restarts daemons that have exited, like a service manager, unless a fault keeps them down.
 fn supervise(cluster: &Cluster, struck: &[(Instant, Struck)]) {
     for node in &cluster.nodes {
         let is_down = struck.iter().any(|(_, fault)| fault.is_down && fault.node() == node.index);
@@ -86,14 +87,15 @@ fn supervise(cluster: &Cluster, struck: &[(Instant, Struck)]) {
     }
 }
 
-/// Runs a schedule to its end. What only a whole cluster bears waits until it is one.
+/// Runs a fault schedule to its end. Faults that only a healthy cluster tolerates wait until it is
+/// healthy.
 async fn run(record: &mut Record<'_>, steps: &[nemesis::Step], disks: &[Option<HangingDisk>]) {
     let cluster = record.cluster;
     let last = steps.last().map_or(Duration::ZERO, |step| step.at);
     let mut steps = steps.iter().peekable();
     let mut struck: Vec<(Instant, Struck)> = Vec::new();
     let mut waiting: Vec<&nemesis::Step> = Vec::new();
-    // The schedule waits for an operator.
+    // The schedule is delayed by the time that operator actions take.
     let mut late = Duration::ZERO;
     while steps.peek().is_some() || !struck.is_empty() || !waiting.is_empty() {
         let now = Instant::now();
@@ -125,7 +127,7 @@ async fn run(record: &mut Record<'_>, steps: &[nemesis::Step], disks: &[Option<H
             continue;
         };
         let node = match step.fault {
-            // The only one whose disk can be.
+            // Only the first node has a disk that supports faults.
             fault if fault.is_of_disk() => &cluster.nodes[0],
             _ => whom(cluster, step.target).await,
         };
@@ -167,11 +169,11 @@ fn it_survives_and_heals() {
     let nodes = number("QUORATE_CHAOS_NODES").unwrap_or(3) as usize;
     let released =
         std::env::var_os("QUORATE_CHAOS_RELEASED").map(|dir| PathBuf::from(dir).join("hanode"));
-    // Every other long run. The released version does not know them.
+    // Enable early failover in every other long run. The released version does not support it.
     let early = dir.is_some() && released.is_none() && seed % 2 == 1;
     let is_asked_for = dir.is_some();
     let ran = PrivateNetwork::run(nodes, move |network| async move {
-        // A long run has backups and proxies as well, which the released version does not know.
+        // A long run also has backups and proxies, which the released version does not support.
         let site = restored::place();
         let backup = restored::section(site.path(), 1);
         let is_long = dir.is_some() && released.is_none();
@@ -188,7 +190,7 @@ fn it_survives_and_heals() {
         if dir.is_some() {
             nemesis::install_promotion_hook(&cluster);
         }
-        // One that can be full, or stand still. A short run has none: its nodes are all on real disks.
+        // A disk that can fill up or hang. A short run uses only real disks.
         let image = cluster.dir().join("disk.image");
         let disk =
             dir.as_ref().and_then(|_| HangingDisk::mount(&image, &cluster.nodes[0].state_dir()));
@@ -202,19 +204,20 @@ fn it_survives_and_heals() {
         let fits = |fault: &Fault| match fault {
             Fault::Upgraded => false,
             Fault::PromotionFails => dir.is_some(),
-            // Nobody replaces a controller in the middle of an upgrade.
+            // Controllers are not replaced during an upgrade.
             Fault::StoreDamaged => released.is_none(),
-            // It would take up all of a short run.
+            // This fault would take up all of a short run.
             Fault::DiskLies => is_long,
             Fault::RepliesSlow | Fault::ReplicationBlocked | Fault::ControllerReverted => is_long,
             fault if fault.removes_a_witness() => is_long,
-            // They would strike the tests that run beside this one, too.
+            // These faults would also affect tests running in parallel.
             Fault::ProcessorsBusy | Fault::DiskBusy => dir.is_some(),
             _ => true,
         };
         let faults: Vec<Fault> = selected_faults().into_iter().filter(fits).collect();
         let mut steps = nemesis::plan(seed, length, nodes, &faults);
-        // The first at once and the last at the end: both versions are there all the time.
+        // Upgrade the first node at the start and the last at the end, so that both versions run
+        // throughout.
         for node in (0..nodes).filter(|_| released.is_some()) {
             let (at, target) = (length * node as u32 / (nodes as u32 - 1), Target::Node(node));
             steps.push(nemesis::Step {
@@ -244,7 +247,7 @@ fn it_survives_and_heals() {
 
         run(&mut record, &steps, &disks).await;
         record.say(&format!("the faults end; these never struck: {:?}", record.spared));
-        // A daemon that the last fault has told to end may not have ended yet.
+        // A daemon that the last fault told to stop may not have exited yet.
         let supervisor = async {
             loop {
                 supervise(&cluster, &[]);

@@ -1,4 +1,5 @@
-//! Changes of the cluster configuration that must not lose anything: by older clients, and from incomplete files.
+//! Tests that cluster configuration changes from older clients or incomplete files lose no
+//! settings.
 
 use std::time::Duration;
 
@@ -6,7 +7,8 @@ use quorate_client::{Client, Connection};
 use quorate_harness::{CLUSTER, Cluster, HEAL, Hactl, Options, until};
 use quorate_pb::v1;
 
-/// Runs `hactl config ... --yes` until it succeeds: a new leader first has to hear from the member.
+/// Retries `hactl config ... --yes` until it succeeds, because a new leader first needs a report
+/// from the member.
 async fn change(cluster: &Cluster, arguments: &[&str]) -> Hactl {
     let arguments = [&["config"], arguments, &["--yes"]].concat();
     until(&format!("{arguments:?} succeeds"), HEAL, || async {

@@ -1,4 +1,4 @@
-//! The disk of a node is full, or not there.
+//! Tests of a node whose disk is full, missing or reverted.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -6,13 +6,13 @@ use std::time::Instant;
 
 use quorate_harness::{Cluster, HEAL, Mode, Node, Options, SOON, SmallDisk, until, until_seen};
 
-/// The primary's disk fills up: it is replaced once, the others do not follow it into the same
-/// disaster, and it comes back by itself when there is room.
+/// The primary's disk fills up. There is one failover, the other members are not affected, and the
+/// old primary rejoins automatically once it has space.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_primarys_disk_is_full() {
     let options = Options::default();
     let cluster = Cluster::prepare("the_primarys_disk_is_full", &options);
-    // The member that comes first makes the data, and is the first primary.
+    // The first member runs initdb and becomes the first primary.
     let node = &cluster.nodes[0];
     let Some(disk) = SmallDisk::mount(&node.state_dir(), 500) else {
         quorate_testkit::skip!("cannot mount a file system");
@@ -31,8 +31,8 @@ async fn the_primarys_disk_is_full() {
     let bulk = "INSERT INTO bulk SELECT repeat('x', 1000) FROM generate_series(1, 20000)";
     while let Ok(Ok(_)) = tokio::time::timeout(SOON, conn.rows(bulk)).await {}
     if cluster.leaders_status().await.epoch() == before.epoch() {
-        // A table that cannot grow is an error and no more; the log is what has to grow.
-        // The server may have crashed already, so no new connection is opened.
+        // A table that cannot grow only causes an error, so the WAL has to grow. The server may
+        // have crashed already, so no new connection is opened.
         for _ in 0..200 {
             let write = "SELECT pg_switch_wal(), pg_logical_emit_message(false, 'fill', repeat('x', 4000000))";
             if !matches!(tokio::time::timeout(SOON, conn.rows(write)).await, Ok(Ok(_))) {
@@ -54,17 +54,17 @@ async fn the_primarys_disk_is_full() {
     cluster.judge(writers, since).await;
 }
 
-/// The durable record of the node's member.
+/// Returns the path of the member's durable record.
 fn record_of(node: &Node) -> PathBuf {
     node.state_dir().join(format!("member/main.{}/member.json", node.member))
 }
 
-/// What covers a directory, until it is dropped. Both are on one file system, so nothing but the mount
-/// itself tells them apart.
+/// A bind mount that is unmounted on drop. Both directories are on one file system, so only the
+/// mount distinguishes them.
 struct Covered(PathBuf);
 
 impl Covered {
-    /// `None` where the machine does not permit it.
+    /// Returns `None` if mounting is not permitted.
     fn with(volume: &Path, at: &Path) -> Option<Covered> {
         for dir in [volume, at] {
             std::fs::create_dir_all(dir).expect("a directory");
@@ -81,14 +81,14 @@ impl Drop for Covered {
     }
 }
 
-/// The volume of a member is not mounted when its node starts: nothing is copied into its place, the
-/// node takes part, and the member goes on with its data once it is there. Only the operator's word
-/// replaces it.
+/// A member's volume is not mounted when its node starts. Nothing is cloned into the mount point,
+/// the node participates, and the member continues with its data once that appears. Only `hactl
+/// reinit` replaces the data.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_disk_of_a_member_comes_late() {
     let options = Options { data_dir: "disk/main", ..Options::default() };
     let cluster = Cluster::prepare("the_disk_comes_late", &options);
-    // The last: the first is the first primary.
+    // Use the last node, because the first is the initial primary.
     let node = &cluster.nodes[2];
     let (volume, place) = (cluster.dir().join("volume"), node.state_dir().join("disk"));
     let Some(mounted) = Covered::with(&volume, &place) else {
@@ -121,7 +121,7 @@ async fn the_disk_of_a_member_comes_late() {
     cluster.healed().await;
     assert_eq!(copies().await, before, "it goes on with its data");
 
-    // Another primary, and then the volume as it was before that.
+    // Switch over, then mount the volume as it was before the switchover.
     let standbys = cluster.standbys().await;
     let other = standbys.iter().find(|other| other.member != node.member).expect("two standbys");
     assert_eq!(cluster.switchover(&other.member).await.code, 0);
@@ -156,8 +156,8 @@ async fn the_disk_of_a_member_comes_late() {
     writer.stop().await;
 }
 
-/// The storage of all machines is taken back to an earlier time, but for what hanode remembers: nobody's
-/// data counts any more, and the operator's word has one of them lead.
+/// The data directories of all members are reverted, but hanode's own state is not. No member's
+/// data is trusted, so the operator must force a failover.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_data_of_all_members_is_taken_back() {
     let cluster = Cluster::start("the_data_is_taken_back", &Options::default()).await;

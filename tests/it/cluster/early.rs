@@ -1,15 +1,15 @@
-//! Takeovers that do not wait for the lease of the primary before.
+//! Tests of early failover, which does not wait for the old primary's lease to expire.
 
 use std::time::Instant;
 
 use quorate_harness::{Cluster, Mode, Node, Options, PrivateNetwork};
 
-/// A primary that is cut off from the other nodes, with clients that still reach it and write there.
+/// The primary is partitioned from the other nodes, while clients still reach it and write.
 #[test]
 fn a_primary_is_followed_before_its_lease_ends() {
     PrivateNetwork::run(3, |network| async {
         let cluster = vec!["early_takeover = true".to_owned()];
-        // So long that the slowest machine has taken over by then.
+        // Long enough for the slowest machine to fail over before the lease expires.
         let timing = vec!["ttl_ms = 10000".to_owned()];
         let options = Options { cluster, timing, ..Options::default() };
         let cluster = Cluster::start_on("a_primary_is_followed_early", network, &options).await;
@@ -24,7 +24,7 @@ fn a_primary_is_followed_before_its_lease_ends() {
         cluster.new_epoch(before.epoch()).await;
         cluster.rows_flow(20).await;
         cluster.network().heal(node.index);
-        // No row is lost, and none was acknowledged by the old one after the new one had begun.
+        // No row is lost, and the old primary acknowledged none after the new one started.
         let verdict = cluster.judge(writers, since).await;
         eprintln!("no row for {:?}", verdict.outage);
         let said = |n: &Node| n.daemon_log().contains("can acknowledge no commit any more");

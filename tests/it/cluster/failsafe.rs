@@ -1,4 +1,4 @@
-//! Controllers that live apart from the database nodes are lost, all of them.
+//! Tests of failsafe mode: all controllers, which run on separate nodes, are lost.
 
 use std::time::Instant;
 
@@ -6,7 +6,7 @@ use quorate_harness::{
     Cluster, Entry, HEAL, Mode, Options, Outcome, PrivateNetwork, SOON, Status, until,
 };
 
-/// Three database nodes, and three controllers apart from them.
+/// Options for three database nodes and three separate controllers.
 fn apart(lines: &[&str]) -> Options {
     let cluster = lines.iter().map(|l| (*l).to_owned()).collect();
     Options { nodes: 6, witnesses: 3, apart: true, cluster, ..Options::default() }
@@ -16,7 +16,7 @@ fn failsafe(status: &Status) -> String {
     status.cluster()["failsafe"].as_str().unwrap_or_default().to_owned()
 }
 
-/// Whether the history tells of a notice of this kind.
+/// Waits until the history has a notice with this code.
 async fn told(cluster: &Cluster, code: &str) {
     until(code, HEAL, || async {
         let events = cluster.history().await;
@@ -37,8 +37,8 @@ fn start_controllers(cluster: &Cluster) {
     }
 }
 
-/// While every other member answers, the primary outlives its controllers by far; and it goes on in
-/// the same epoch when they come back.
+/// While all other members respond, the primary keeps running long after its controllers are lost.
+/// It continues in the same epoch when they return.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_primary_outlives_all_controllers() {
     let options = apart(&["failsafe = true"]);
@@ -54,7 +54,7 @@ async fn a_primary_outlives_all_controllers() {
     cluster.rows_flow(20).await;
     kill_controllers(&cluster).await;
     let lost = Instant::now();
-    // Much longer than any lease: rows are acknowledged that were begun after several of them.
+    // Much longer than a lease: rows that start several lease periods later are still acknowledged.
     until("rows are acknowledged 12 s later", HEAL, || async {
         let late = |e: &Entry| {
             e.begun.duration_since(lost).as_secs() >= 12
@@ -64,7 +64,7 @@ async fn a_primary_outlives_all_controllers() {
     })
     .await;
     assert_eq!(primary.tree().init, init, "the same PostgreSQL goes on");
-    // The nodes that are left say what they were told last, and that nobody leads.
+    // The remaining nodes show the last known state, and that there is no leader.
     let answer = cluster.hactl(&["--timeout", "3s", "status", "-o", "json"]).await;
     let told_last = answer.json().map(Status).unwrap_or_else(|| panic!("{answer:?}"));
     assert!(!told_last.is_leaders() && answer.code != 0, "{answer:?}");
@@ -102,7 +102,7 @@ async fn a_primary_outlives_all_controllers() {
     let stopped = Instant::now();
     standby.kill_daemon().await;
     let gone = end.at().await;
-    // The last round may have been completed just before.
+    // The last round of promises may have completed just before.
     eprintln!("the primary was gone {:?} after its peer", gone.duration_since(stopped));
 
     eprintln!("-- they come back");
@@ -114,8 +114,9 @@ async fn a_primary_outlives_all_controllers() {
     cluster.judge(writers, since).await;
 }
 
-/// Controllers that keep their majority, and reach the standbys but not the primary, replace it: its
-/// peers promise until they are sealed, and the next primary waits for their promises to lapse.
+/// Controllers that have a majority and reach the standbys, but not the primary, fail it over. Its
+/// peers keep promising until they are sealed, and the next primary waits for those promises to
+/// expire.
 #[test]
 fn a_primary_that_only_its_peers_reach_is_replaced() {
     PrivateNetwork::run(6, |network| async {
@@ -145,7 +146,7 @@ fn a_primary_that_only_its_peers_reach_is_replaced() {
     });
 }
 
-/// Off by default: without controllers the primary stops with its lease.
+/// Failsafe is off by default: without controllers, the primary stops when its lease expires.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_failsafe_the_primary_stops() {
     let cluster = Cluster::start("without_failsafe_the_primary_stops", &apart(&[])).await;
@@ -184,7 +185,7 @@ async fn without_failsafe_the_primary_stops() {
     let init = primary.tree().init;
     kill_controllers(&cluster).await;
     let lost = Instant::now();
-    // Longer than any lease that a controller gave.
+    // Longer than any lease that a controller granted.
     until("rows are acknowledged 5 s later", HEAL, || async {
         let late = |e: &Entry| {
             e.begun.duration_since(lost).as_secs() >= 5

@@ -1,10 +1,11 @@
-//! Processes stand still, as under a debugger, a paused machine or a hung disk, and wake up later.
+//! Tests with frozen processes that later resume, as under a debugger, on a paused machine or with
+//! a hung disk.
 
 use std::time::{Duration, Instant};
 
 use quorate_harness::{Cluster, Entry, Mode, Options, Outcome, SOON, Verdict, until};
 
-/// What is stopped.
+/// The processes to freeze.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Frozen {
     Daemon,
@@ -14,8 +15,9 @@ enum Frozen {
     Postmaster,
 }
 
-/// Stops something of the primary's node until another is primary, lets it go on, and heals. The
-/// old process tree has to be gone before the new primary acknowledges anything.
+/// Freezes processes on the primary's node until a failover happens, then resumes them and waits
+/// for the cluster to heal. The old process tree must be gone before the new primary acknowledges
+/// anything.
 async fn freeze_and_take_over(cluster: &Cluster, what: Frozen) -> Verdict {
     eprintln!("-- {what:?} of the primary stands still");
     let since = Instant::now();
@@ -67,7 +69,7 @@ async fn postgresql_stands_still() {
     let inner = conn.must("SELECT pg_backend_pid()").await.parse().expect("a number");
     let backend = node.tree().inner(inner).expect("a backend");
     backend.freeze().await;
-    // Longer than a hung PostgreSQL is put up with: that it does not happen has no other end.
+    // Sleep for longer than a hung PostgreSQL is tolerated. There is no event to wait for.
     tokio::time::sleep(Duration::from_secs(13)).await;
     cluster.rows_flow(10).await;
     let after = cluster.healed().await;
@@ -90,8 +92,8 @@ async fn postgresql_stands_still() {
     freeze_and_take_over(&cluster, Frozen::Postmaster).await;
 }
 
-/// Nobody is left to confirm commits: they wait, the primary stays, and it is said why. A wait that
-/// is cancelled is an unknown write, not an acknowledged one.
+/// No standby can acknowledge commits: they wait, the primary stays, and `hactl explain` says why.
+/// A canceled wait is a write with unknown outcome, not an acknowledged one.
 #[tokio::test(flavor = "multi_thread")]
 async fn all_standbys_stand_still() {
     let cluster = Cluster::start("all_standbys_stand_still", &Options::default()).await;
@@ -134,8 +136,9 @@ async fn all_standbys_stand_still() {
     assert!(verdict.unknown >= 1, "{verdict:?}");
 }
 
-/// A primary that is lost while a standby stands still: nobody can prove that the other standby
-/// has everything, so there is no promotion, and it is said why. It heals once the standby goes on.
+/// The primary is lost while one standby is frozen. The other standby cannot be proven to have all
+/// commits, so there is no promotion, and `hactl explain` says why. The cluster heals once the
+/// standby resumes.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_promotion_without_a_proof() {
     let cluster = Cluster::start("no_promotion_without_a_proof", &Options::default()).await;
@@ -144,8 +147,8 @@ async fn no_promotion_without_a_proof() {
     cluster.rows_flow(20).await;
     let before = cluster.healed().await;
     let primary = cluster.primary().await;
-    // The Raft leader must not be on the node that stands still: two of three controllers are left
-    // only while that daemon runs. So PostgreSQL alone stands still there.
+    // Freeze only PostgreSQL on that node. Its daemon must keep running, so that two of three
+    // controllers remain.
     let frozen = cluster.standbys().await[0];
     let tree = frozen.tree();
     tree.freeze_inside().await;

@@ -1,4 +1,4 @@
-//! Disks that fill up, one or all of them, each a file system of its own.
+//! Tests in which one or all disks fill up. Each disk is a separate file system.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -15,12 +15,12 @@ use quorate_net::DialOptions;
 use quorate_node::rpc::agent_client::GrpcTransport;
 use quorate_types::{ClusterName, MemberName};
 
-/// Of a data directory.
+/// Size of a data disk.
 const DATA_MIB: u32 = 400;
-/// Of a Raft store.
+/// Size of a Raft store's disk.
 const RAFT_MIB: u32 = 200;
 
-/// Every data directory is below `d`, and the log is kept short.
+/// Options that put every data directory below `d` and keep the WAL small.
 fn options() -> Options {
     let parameters =
         ["min_wal_size = \"32MB\"", "max_wal_size = \"48MB\"", "wal_keep_size = \"0\""];
@@ -28,7 +28,7 @@ fn options() -> Options {
     Options { data_dir: "d/main", parameters, ..Options::default() }
 }
 
-/// Gives these nodes a small disk for their data.
+/// Mounts a small data disk for each of these nodes.
 fn data_disks(nodes: &[Node]) -> Option<Vec<SmallDisk>> {
     let disks: Option<Vec<_>> =
         nodes.iter().map(|n| SmallDisk::mount(&n.state_dir().join("d"), DATA_MIB)).collect();
@@ -43,7 +43,7 @@ fn member<'a>(status: &'a Status, name: &str) -> &'a serde_json::Value {
     members.iter().find(|m| m["name"] == name).expect("a member")
 }
 
-/// Whether the status shows this alarm of a member.
+/// Checks whether the status shows this alarm for a member.
 fn has_alarm(status: &Status, name: &str, code: &str) -> bool {
     let alarms = member(status, name)["alarms"].as_array().cloned().unwrap_or_default();
     alarms.iter().any(|a| a["code"] == code)
@@ -58,7 +58,8 @@ async fn alarm(cluster: &Cluster, name: &str, code: &str, raised: bool) {
     .await;
 }
 
-/// Leaves little room on a member's disk until that is an alarm: PostgreSQL removes WAL meanwhile.
+/// Fills a member's disk until the low-space alarm is raised. Refills it, because PostgreSQL
+/// removes WAL meanwhile.
 async fn little_room(cluster: &Cluster, node: &Node, disk: &SmallDisk) {
     until(&format!("little room of {} is an alarm", node.member), HEAL, || async {
         disk.fill_to(50 << 20);
@@ -68,7 +69,7 @@ async fn little_room(cluster: &Cluster, node: &Node, disk: &SmallDisk) {
     .await;
 }
 
-/// Whether the history tells of this alarm of a member.
+/// Waits until the history records this alarm for a member.
 async fn told(cluster: &Cluster, name: &str, code: &str) {
     until(&format!("the history tells of {code} of {name}"), SOON, || async {
         let events = cluster.history().await;
@@ -81,7 +82,7 @@ async fn told(cluster: &Cluster, name: &str, code: &str) {
     .await;
 }
 
-/// Writes WAL on the primary until it does not take any more, or so much of it.
+/// Writes WAL on the primary until a write fails, for at most `rounds` rounds.
 async fn write_wal(conn: &Conn, rounds: usize) {
     let sql = "SELECT pg_logical_emit_message(false, 'fill', repeat('x', 8000000))";
     for _ in 0..rounds {
@@ -91,13 +92,13 @@ async fn write_wal(conn: &Conn, rounds: usize) {
     }
 }
 
-/// Nothing was replaced: no data directory is kept aside. WAL that only it had may be.
+/// Asserts that no data directory was set aside and replaced. Diverged WAL may have been set aside.
 fn not_copied(node: &Node) {
     let names = replaced(node);
     assert!(names.is_empty(), "{}: {names:?}", node.member);
 }
 
-/// The data directories of a node that are kept aside.
+/// Returns a node's data directories that were set aside.
 fn replaced(node: &Node) -> Vec<String> {
     let beside = node.data_dir();
     let entries = std::fs::read_dir(beside.parent().expect("a directory")).expect("listed");
@@ -105,8 +106,8 @@ fn replaced(node: &Node) -> Vec<String> {
     names.filter(|name| name.contains(".aside-") && !name.ends_with("-wal")).collect()
 }
 
-/// Nothing was replaced but a standby that waited for the rest of a record: the full disk of the
-/// primary cut that record, and no server ever writes its rest.
+/// Asserts that the node was not re-cloned, unless it was a standby waiting for the rest of a WAL
+/// record. The primary's full disk truncated that record, and no server ever completes it.
 fn copied_for_a_cut_record_only(node: &Node) {
     let log = std::fs::read_to_string(node.log()).expect("a log");
     // If the new primary has reached the next segment by the time the standby asks for it, the
@@ -135,7 +136,7 @@ async fn one_disk_after_the_other() {
     eprintln!("-- little room on a standby: an alarm");
     little_room(&cluster, second, &disks[1]).await;
     told(&cluster, &second.member, "space-low").await;
-    // A new Raft leader is told anew.
+    // A new Raft leader needs a new report first.
     until("the room is shown", SOON, || async {
         let status = cluster.leaders_status().await;
         let space = &member(&status, &second.member)["data_space"];
@@ -191,7 +192,8 @@ async fn one_disk_after_the_other() {
     cluster.judge(writers, since).await;
 }
 
-/// All disks are full: nobody is promoted into the same disaster, and it heals with room.
+/// All disks are full. No member is promoted onto a full disk, and the cluster heals once there is
+/// space.
 #[tokio::test(flavor = "multi_thread")]
 async fn all_disks_are_full() {
     let options = options();
@@ -222,7 +224,7 @@ async fn all_disks_are_full() {
     .await;
     let epoch = cluster.leaders_status().await.epoch();
     assert!(epoch <= before.epoch() + 1, "no loop of promotions: epoch {epoch}");
-    // It stays so: looked at for a while that is long against a takeover.
+    // Check that this holds for much longer than a failover takes.
     let until_then = boot_now().plus(Duration::from_secs(8));
     while boot_now() < until_then {
         assert_eq!(cluster.leaders_status().await.epoch(), epoch, "nobody is promoted");
@@ -244,14 +246,14 @@ async fn all_disks_are_full() {
     cluster.judge(writers, since).await;
 }
 
-/// Some WAL, if the server takes it.
+/// Writes some WAL, if the server accepts it.
 async fn write_wal_where_it_runs(cluster: &Cluster, node: &Node) {
-    // A server that is about to end may not let anybody in.
+    // A server that is about to exit may not accept connections.
     let write = async { write_wal(&cluster.superuser(node.index).await, 20).await };
     let _ = tokio::time::timeout(Duration::from_secs(3), write).await;
 }
 
-/// Fills the log of the control plane: each entry carries a long text.
+/// Fills the Raft log with large entries.
 struct Bulk {
     client: Client<GrpcTransport>,
     request: RegisterRequest,
@@ -284,7 +286,7 @@ impl Bulk {
         Bulk { client, request, count: AtomicUsize::new(0) }
     }
 
-    /// One more entry.
+    /// Writes one entry.
     async fn write(&self) -> Result<(), Failure> {
         let name = format!("bulk-{}", self.count.fetch_add(1, Ordering::SeqCst));
         let cluster = ClusterName::new(&name).expect("a name");
@@ -297,8 +299,8 @@ fn down(node: &Node) -> bool {
     node.daemon_log().contains("takes no part: its store will be opened anew")
 }
 
-/// The disk of a Raft store is full while it runs: on the node of the primary, and then on the node
-/// that leads the control plane. Writes go on.
+/// The disk of a running Raft store fills up, first on the primary's node and then on the Raft
+/// leader's. Writes continue.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_disk_of_a_raft_store_is_full() {
     let options = Options::default();
@@ -342,7 +344,7 @@ async fn the_disk_of_a_raft_store_is_full() {
 
         eprintln!("-- a restart finds it full");
         struck.terminate_daemon().await;
-        // Whatever the store has given back meanwhile.
+        // Take any space that the store has freed meanwhile.
         disk.fill_to(0);
         struck.start();
         alarm(&cluster, &struck.member, "controller-down", true).await;
@@ -356,7 +358,7 @@ async fn the_disk_of_a_raft_store_is_full() {
         alarm(&cluster, &struck.member, "space-critical", false).await;
         let after = cluster.healed().await;
         assert_eq!(after.epoch(), before.epoch());
-        // What it missed comes to it: it can stand in for another one.
+        // The controller catches up, so it can replace another in the quorum.
         let write = || async { bulk.write().await.ok() };
         until("the control plane takes entries", SOON, write).await;
     }

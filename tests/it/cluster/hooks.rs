@@ -1,5 +1,4 @@
-//! Programs of the operator, and what an operator sees of a cluster meanwhile: events that are
-//! followed over the loss of nodes, and the doctor.
+//! Tests of operator hooks, of following events across node failures, and of `hactl doctor`.
 
 use std::fs::{File, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -10,7 +9,7 @@ use std::time::Duration;
 use quorate_harness::{CLUSTER, Cluster, HEAL, Node, Options, Proc, hactl_bin, until, until_seen};
 use serde_json::Value;
 
-/// The hooks of every member: one program that writes down what it is told.
+/// One hook script for all members, which logs its invocations.
 struct Hooks {
     dir: tempfile::TempDir,
 }
@@ -71,7 +70,7 @@ esac
         Options { member, ..Options::default() }
     }
 
-    /// Makes the program do something else from now on.
+    /// Creates a flag file that changes the script's behavior.
     fn wish(&self, name: &str) {
         std::fs::write(self.path("wish").join(name), "").expect("a wish");
     }
@@ -80,13 +79,13 @@ esac
         std::fs::remove_file(self.path("wish").join(name)).expect("a wish");
     }
 
-    /// What the program of a member was told.
+    /// Returns the logged hook invocations of a member.
     fn told(&self, member: &str) -> Vec<String> {
         let text = std::fs::read_to_string(self.path("log").join(member)).unwrap_or_default();
         text.lines().map(|l| l.trim().to_owned()).collect()
     }
 
-    /// The program, once it sleeps.
+    /// Waits until the hook script sleeps, and returns its process.
     async fn sleeper(&self) -> Proc {
         let file = self.path("log").join("sleeper");
         let sleeper = until_seen("the hook sleeps", HEAL, || {
@@ -109,7 +108,7 @@ esac
     }
 }
 
-/// `hactl events --follow`, which runs until it is dropped.
+/// A running `hactl events --follow`, killed on drop.
 struct Follower {
     child: Child,
     out: PathBuf,
@@ -131,7 +130,7 @@ impl Follower {
         Follower { child, out }
     }
 
-    /// What it has printed: one object a line.
+    /// Returns the events printed so far, one JSON object per line.
     fn events(&self) -> Vec<Value> {
         let text = std::fs::read_to_string(&self.out).expect("its output");
         let whole = text.lines().filter(|_| !text.is_empty());
@@ -146,7 +145,7 @@ impl Drop for Follower {
     }
 }
 
-/// The notices of a kind in the history, with who said them.
+/// Returns the member and text of each notice with this code in the history.
 async fn notices(cluster: &Cluster, code: &str) -> Vec<(String, String)> {
     let noticed = cluster.history().await.into_iter().map(|e| e["kind"]["noticed"].clone());
     let text = |v: &Value| v.as_str().unwrap_or_default().to_owned();
@@ -257,7 +256,7 @@ async fn programs_of_the_operator_and_what_an_operator_sees() {
     assert_eq!(answer.code, 0, "{answer:?}");
     let sleeper = hooks.sleeper().await;
     last.daemon().signal(libc::SIGTERM);
-    // Before the time of the hook would be over.
+    // Shorter than the hook's timeout.
     let status = last.wait_end(Duration::from_secs(20)).await;
     assert!(status.success(), "{status:?}");
     until_seen("it has ended", HEAL, || (!sleeper.is_alive()).then_some(())).await;

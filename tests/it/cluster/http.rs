@@ -1,5 +1,5 @@
-//! Tools that were made for Patroni, against real nodes: HAProxy, check_patroni, Prometheus. And a node
-//! whose daemon is restarted under a service manager.
+//! Tests of the HTTP endpoints with tools made for Patroni (HAProxy, check_patroni, Prometheus),
+//! and of a daemon restart under a service manager.
 
 use std::io::{IoSliceMut, Write as _};
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 
 const PORT: u16 = 8008;
 
-/// A program that ends with the test.
+/// A child process that is killed on drop.
 struct Tool(Child);
 
 impl Tool {
@@ -40,14 +40,14 @@ fn read(path: &str) -> String {
     std::fs::read_to_string(root().join(path)).unwrap_or_else(|e| panic!("{path}: {e}"))
 }
 
-/// The first block of code of that kind in the manual.
+/// Returns the first code block of this language in the manual.
 fn example(kind: &str) -> String {
     let manual = read("docs/monitoring.md");
     let (_, rest) = manual.split_once(&format!("```{kind}\n")).expect("an example");
     rest.split_once("```").expect("its end").0.to_owned()
 }
 
-/// What is said at this address: the status code, and the body.
+/// Sends a GET request and returns the status code and body.
 async fn get(host: &str, port: u16, path: &str) -> Option<(u16, String)> {
     ask(host, port, path, Duration::from_secs(5)).await
 }
@@ -73,7 +73,7 @@ async fn document(node: &Node, path: &str) -> Value {
     serde_json::from_str(&body).unwrap_or_else(|e| panic!("{path}: {e}: {body}"))
 }
 
-/// Runs `check_patroni` against all nodes, or one: whether it finds all well, and what it says.
+/// Runs `check_patroni` against these nodes. Returns whether it succeeded, and its output.
 async fn check(nodes: &[&Node], arguments: &str) -> (bool, String) {
     let nodes: Vec<_> = nodes.iter().map(|node| format!("http://{}:{PORT}", node.host)).collect();
     let mut all = vec!["-m", "check_patroni"];
@@ -91,7 +91,7 @@ async fn python(arguments: &[&str]) -> (bool, String) {
     (output.status.success(), String::from_utf8_lossy(&text).into_owned())
 }
 
-/// HAProxy with the configuration of the manual, its ports at these addresses.
+/// Starts HAProxy with the configuration from the manual, listening on these addresses.
 fn haproxy(cluster: &Cluster, primary: &str, standbys: &str) -> Tool {
     let sql = cluster.nodes[0].sql().port;
     let mut text = example("haproxy");
@@ -107,14 +107,14 @@ fn haproxy(cluster: &Cluster, primary: &str, standbys: &str) -> Tool {
     Tool::start(command)
 }
 
-/// A program of Prometheus.
+/// Returns a command for a Prometheus binary.
 fn of_prometheus(program: &str) -> Command {
     let found = Command::new(root().join("scripts/prometheus.sh")).output().expect("prometheus.sh");
     let place = String::from_utf8(found.stdout).expect("a path");
     Command::new(Path::new(place.trim()).join(program))
 }
 
-/// What Prometheus finds wrong with the names of our metrics; those of Patroni are as they are.
+/// Lints our metric names with `promtool`. The Patroni-compatible names are excluded.
 fn problems(metrics: &str) -> String {
     let own = metrics.lines().filter(|line| line.contains("quorate_"));
     let own: String = own.map(|line| format!("{line}\n")).collect();
@@ -129,7 +129,7 @@ fn problems(metrics: &str) -> String {
     String::from_utf8_lossy(&[said.stdout, said.stderr].concat()).into_owned()
 }
 
-/// Prometheus with the configuration and the rules of the manual. They do not wait before they fire.
+/// Starts Prometheus with the configuration and rules from the manual, changed to fire immediately.
 fn prometheus(cluster: &Cluster, address: &str) -> Tool {
     let rules = read("packaging/prometheus/quorate.rules.yml");
     let at_once = |line: &str| match line.trim_start().starts_with("for: ") {
@@ -155,7 +155,7 @@ fn prometheus(cluster: &Cluster, address: &str) -> Tool {
     Tool::start(command)
 }
 
-/// Whether Prometheus fires the alert of a lost standby.
+/// Checks whether the alert for a lost standby is firing.
 async fn misses_a_standby(address: &str) -> Option<bool> {
     let (_, body) = get(address, 9090, "/api/v1/alerts").await?;
     let answer: Value = serde_json::from_str(&body).ok()?;
@@ -169,7 +169,7 @@ async fn misses_a_standby(address: &str) -> Option<bool> {
 async fn tools_made_for_patroni_follow_the_primary() {
     let cluster = Cluster::start("http", &Options::default()).await;
     let all: Vec<&Node> = cluster.nodes.iter().collect();
-    // Addresses of the test's own network that no node has.
+    // Unused addresses in the test's own network.
     let network = cluster.nodes[0].host.rsplit_once('.').expect("an address").0;
     let [rw, ro] = [8, 9].map(|host| format!("{network}.{host}"));
     let _haproxy = haproxy(&cluster, &rw, &ro);
@@ -279,7 +279,7 @@ fn each_alert_fires_where_it_should_and_none_for_a_healthy_cluster() {
     assert!(said.status.success(), "{text}");
 }
 
-/// What the daemon has a service manager keep: the name, and the descriptor.
+/// Receives the name and descriptor that the daemon stores with the service manager.
 fn kept(manager: &UnixDatagram) -> (String, OwnedFd) {
     use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
     loop {
@@ -297,15 +297,15 @@ fn kept(manager: &UnixDatagram) -> (String, OwnedFd) {
         let Some(passed) = passed else { continue };
         let text = String::from_utf8_lossy(&text[..bytes]).into_owned();
         let name = text.strip_prefix("FDSTORE=1\nFDNAME=").expect("a name").to_owned();
-        // SAFETY: the kernel has just made it for this process.
+        // SAFETY: the kernel has just created this descriptor for this process.
         return (name, unsafe { OwnedFd::from_raw_fd(passed) });
     }
 }
 
-/// The daemon as a service manager starts it, with what that has kept.
+/// Starts the daemon as a service manager would, passing the stored descriptor.
 fn start_managed(dir: &Path, kept: Option<&(String, OwnedFd)>) -> Tool {
     use std::os::unix::process::CommandExt;
-    // The number of the process is known once it is there.
+    // Use a shell, because the PID is known only after the process exists.
     let script = "LISTEN_PID=$$ exec \"$0\" run --config \"$1\"";
     let mut command = Command::new("sh");
     command.args(["-c", script, hanode_bin()]).arg(dir.join("hanode.toml"));
@@ -343,7 +343,7 @@ async fn the_port_is_waited_for_and_then_kept_while_the_daemon_is_restarted() {
     let manager = UnixDatagram::bind(dir.join("notify")).expect("a socket");
     manager.set_read_timeout(Some(HEAL)).expect("a timeout");
 
-    // Another program has the port: the node starts without it, and takes it once it is free.
+    // Another program holds the port. The node starts without it and binds it once it is free.
     let other = std::net::TcpListener::bind((host.as_str(), PORT)).expect("a free port");
     let daemon = start_managed(dir, None);
     let port = tokio::task::spawn_blocking(move || {
@@ -356,7 +356,7 @@ async fn the_port_is_waited_for_and_then_kept_while_the_daemon_is_restarted() {
     let port = port.await.expect("no panic");
     assert_eq!(get(&host, PORT, "/liveness").await.expect("an answer").0, 200);
     drop(daemon);
-    // Nobody is there to answer, and nobody is turned away.
+    // While no daemon runs, connections are queued rather than refused.
     TcpStream::connect((host.as_str(), PORT)).await.expect("the port is kept");
     let asked = tokio::spawn(async move { ask(&host, PORT, "/liveness", HEAL).await });
     let _daemon = start_managed(dir, Some(&port));

@@ -1,4 +1,4 @@
-//! PostgreSQL hangs, or is only busy: what does nothing is replaced, what is slow is left alone.
+//! Tests of hang detection: a hung primary is failed over, a merely slow one is not.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -8,13 +8,13 @@ use quorate_harness::{
     APP_USER, Cluster, Conn, HEAL, HangingDisk, Mode, Node, Options, SOON, until, until_seen,
 };
 
-/// The texts of the history that name `what`.
+/// Returns the history entries that contain `what`.
 async fn told(cluster: &Cluster, what: &str) -> Vec<String> {
     let all: Vec<String> = cluster.history().await.iter().map(ToString::to_string).collect();
     all.into_iter().filter(|text| text.contains(what)).collect()
 }
 
-/// Whether the leader shows this alarm of the member.
+/// Checks whether the leader shows this alarm for the member.
 async fn is_raised(cluster: &Cluster, member: &str, code: &str) -> bool {
     let Some(status) = cluster.status().await else { return false };
     let members = status.0["clusters"][0]["members"].as_array().cloned().unwrap_or_default();
@@ -32,12 +32,12 @@ async fn cleared(cluster: &Cluster, member: &str, code: &str) {
     until(&what, HEAL, || async { (!is_raised(cluster, member, code).await).then_some(()) }).await;
 }
 
-/// The disk of the primary stands still: it answers questions and commits nothing. Another takes
-/// over without a proof that it has ended, since nothing on that disk can be ended or recorded.
+/// Freezes the primary's disk, so that it answers queries but commits nothing. The failover
+/// proceeds without a proof of exit, because nothing on that disk can be terminated or recorded.
 async fn freeze_disk(name: &str, data_alone: bool) {
     let options = Options::default();
     let cluster = Cluster::prepare(name, &options);
-    // The member that comes first makes the data, and is the first primary.
+    // The first member runs initdb and becomes the first primary.
     let node = &cluster.nodes[0];
     let at = if data_alone { node.state_dir().join("disk") } else { node.state_dir() };
     let Some(disk) = HangingDisk::mount(&cluster.dir().join("disk.image"), &at) else {
@@ -70,14 +70,14 @@ async fn freeze_disk(name: &str, data_alone: bool) {
     cluster.rows_flow(20).await;
     let taken_at = cluster.journal.first_above(before.epoch()).expect("a row");
     eprintln!("{name}: from the freeze to the first row: {:?}", taken_at - frozen_at);
-    // Where that node led the control plane, the others could not be told before.
+    // If that node was the Raft leader, these events could not be recorded earlier.
     for what in ["given-up", "local-write"] {
         until(what, HEAL, || async { told(&cluster, what).await.pop() }).await;
     }
 
     disk.thaw();
     until_seen("PostgreSQL runs there again", HEAL, || {
-        // A daemon whose own store stood still has ended; its supervisor starts it again.
+        // A daemon whose own store hung has exited. Restart it as a supervisor would.
         if node.ended().is_some() {
             node.start();
         }
@@ -97,7 +97,7 @@ async fn the_disk_of_the_node_stands_still() {
     freeze_disk("the_disk_of_the_node_stands_still", false).await;
 }
 
-/// What is wrong with a server that serves its clients is shown, and is no reason to fail over.
+/// Problems of a server that still serves its clients are reported, but cause no failover.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_no_hang() {
     let cluster = Cluster::start("what_is_no_hang", &Options::default()).await;
@@ -114,7 +114,8 @@ async fn what_is_no_hang() {
     let checkpointer = node.tree().inner(inner).expect("a process");
     checkpointer.freeze().await;
     raised(&cluster, &node.member, "checkpointer").await;
-    // It has to stop in order, which needs a checkpoint; nothing is stopped without one.
+    // A switchover needs a clean shutdown and therefore a checkpoint. Nothing is stopped without
+    // one.
     let begun = Instant::now();
     let to = cluster.standbys().await[0].member.as_str();
     let answer = cluster.hactl(&["switchover", "--to", to, "--yes"]).await;
@@ -152,12 +153,12 @@ async fn take_all_connections(node: &Node) -> Vec<Conn> {
     }
 }
 
-/// A limit on the processor time of a process tree.
+/// A CPU quota for a process tree.
 struct Limit(PathBuf);
 
 impl Limit {
-    /// A tenth of one processor for these processes and what they start; `None` where the machine
-    /// does not permit that.
+    /// Limits these processes and their children to a tenth of one CPU. Returns `None` if that is
+    /// not permitted.
     fn put_on(pids: &[i32]) -> Option<Limit> {
         let at =
             Path::new("/sys/fs/cgroup/cpu").join(format!("quorate-test-{}", std::process::id()));
@@ -165,7 +166,7 @@ impl Limit {
         let limit = Limit(at);
         std::fs::write(limit.0.join("cpu.cfs_quota_us"), "10000").ok()?;
         for pid in pids {
-            // One that has ended meanwhile needs none.
+            // Ignore processes that have exited meanwhile.
             let _ = std::fs::write(limit.0.join("cgroup.procs"), pid.to_string());
         }
         Some(limit)
@@ -187,7 +188,7 @@ impl Drop for Limit {
     }
 }
 
-/// A program that is ended with the test.
+/// A child process that is killed on drop.
 struct Program(Child);
 
 impl Drop for Program {
@@ -197,8 +198,7 @@ impl Drop for Program {
     }
 }
 
-/// Many clients keep a server busy that gets hardly any processor: its answers are late, and it is
-/// left alone.
+/// Many clients load a server that gets almost no CPU. It responds late, but is not failed over.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_busy_server_is_left_alone() {
     let cluster = Cluster::start("a_busy_server_is_left_alone", &Options::default()).await;
@@ -222,8 +222,7 @@ async fn a_busy_server_is_left_alone() {
     let pgbench = Program(pgbench.spawn().expect("pgbench"));
     let begun = Instant::now();
     let mut late = Vec::new();
-    // Three times as long as a hung PostgreSQL is put up with: that it does not happen has no
-    // other end.
+    // Wait three times as long as a hung PostgreSQL is tolerated. There is no event to wait for.
     while begun.elapsed() < Duration::from_secs(40) {
         for code in ["held-connection", "new-connection", "local-write"] {
             if !late.contains(&code) && is_raised(&cluster, &node.member, code).await {

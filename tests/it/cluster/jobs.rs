@@ -1,4 +1,5 @@
-//! Operations that an operator asks for: restarts, reloads, copies, pauses, and what is scheduled.
+//! Tests of operator-requested operations: restart, reload, reinitialize, pause, and scheduled
+//! operations.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -6,7 +7,7 @@ use std::time::Instant;
 use quorate_harness::{Cluster, HEAL, Hactl, Mode, Options, until};
 use serde_json::Value;
 
-/// The start of each member's PostgreSQL.
+/// Returns each member's postmaster start time.
 async fn starts(cluster: &Cluster) -> BTreeMap<String, String> {
     let mut starts = BTreeMap::new();
     for node in cluster.member_nodes() {
@@ -17,7 +18,7 @@ async fn starts(cluster: &Cluster) -> BTreeMap<String, String> {
     starts
 }
 
-/// Runs `hactl` for an operation that has to succeed: the operation.
+/// Runs a `hactl` operation that must succeed, and returns the operation.
 async fn done(cluster: &Cluster, arguments: &[&str]) -> Value {
     let answer = cluster.hactl(&[arguments, &["-o", "json"]].concat()).await;
     assert_eq!(answer.code, 0, "{arguments:?}: {answer:?}");
@@ -26,7 +27,7 @@ async fn done(cluster: &Cluster, arguments: &[&str]) -> Value {
     operation
 }
 
-/// Runs `hactl` for what has to be refused by this rule.
+/// Runs a `hactl` command that must be refused by this rule.
 async fn refused(cluster: &Cluster, arguments: &[&str], rule: &str) -> Hactl {
     let answer = cluster.hactl(arguments).await;
     assert_eq!(answer.code, 1, "{arguments:?}: {answer:?}");
@@ -135,10 +136,10 @@ async fn members_are_restarted_reloaded_and_copied_anew() {
     cluster.judge(writers, since).await;
 }
 
-/// Under a pause leases go on being renewed, and whatever ends stays ended.
+/// During a pause, leases are still renewed, but a primary that exits is not replaced.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_cluster_promotes_nobody() {
-    // However slow the machine is, a daemon is back before the lease of its member ends.
+    // Long enough that a daemon restarts before its member's lease expires, even on a slow machine.
     let timing = vec!["ttl_ms = 60000".to_owned(), "suspect_ms = 50000".to_owned()];
     let options = Options { timing, ..Options::default() };
     let cluster = Cluster::start("a_paused_cluster", &options).await;

@@ -1,10 +1,10 @@
-//! The judges themselves: what they have to find, they find.
+//! Tests that the write history checker detects split brain and measures outages.
 
 use std::time::{Duration, Instant};
 
 use quorate_harness::{Entry, Journal, Outcome};
 
-/// A journal of rows: when each was begun and ended, by which epoch of which server.
+/// Builds a journal from rows of start time, end time, epoch and server.
 fn journal(rows: &[(u64, u64, u64, &str)]) -> (Journal, Instant) {
     let start = Instant::now();
     let at = |ms| start + Duration::from_millis(ms);
@@ -21,7 +21,7 @@ fn journal(rows: &[(u64, u64, u64, &str)]) -> (Journal, Instant) {
 fn a_second_writer_is_found() {
     let fine = [(0, 10, 2, "a"), (10, 20, 2, "a"), (30, 40, 3, "b"), (50, 60, 4, "a")];
     assert_eq!(journal(&fine).0.second_writer(), None);
-    // On its way when the next epoch began: it may have been acknowledged before that.
+    // A write in flight when the next epoch started may have been acknowledged before that.
     let late = [(0, 10, 2, "a"), (10, 35, 2, "a"), (20, 30, 3, "b")];
     assert_eq!(journal(&late).0.second_writer(), None);
     let two = [(0, 10, 2, "a"), (20, 30, 3, "b"), (31, 40, 2, "a")];

@@ -1,10 +1,10 @@
-//! Processes are killed: each alone, together, and with the whole node.
+//! Tests that kill processes: individually, in combination, and whole nodes.
 
 use std::time::Instant;
 
 use quorate_harness::{Cluster, HEAL, Mode, Options, SOON, restart_timing, until_seen};
 
-/// PostgreSQL itself: a crash of it ends the epoch, and the old primary comes back by itself.
+/// A PostgreSQL crash ends the epoch, and the old primary rejoins automatically.
 #[tokio::test(flavor = "multi_thread")]
 async fn postgresql_is_killed() {
     let cluster = Cluster::start("postgresql_is_killed", &Options::default()).await;
@@ -31,7 +31,7 @@ async fn postgresql_is_killed() {
         let after = cluster.new_epoch(before.epoch()).await;
         tree.gone(SOON).await;
         // The crashed member is a candidate too, and wins if it is back before the standbys have
-        // reported their positions.
+        // reported their LSNs.
         failovers += usize::from(after.primary() != before.primary());
         cluster.rows_flow(20).await;
         cluster.judge(writers, since).await;
@@ -40,7 +40,8 @@ async fn postgresql_is_killed() {
     assert!(failovers > 0, "the cluster always waited for the crashed member");
 }
 
-/// The daemon alone: a restart within the lease is no outage; without one the kernel fences.
+/// Kills only the daemon. A restart within the lease causes no outage; otherwise the kernel fences
+/// the primary.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_daemon_is_killed() {
     let options = Options { timing: restart_timing(), ..Options::default() };
@@ -80,7 +81,7 @@ async fn the_daemon_is_killed() {
     cluster.judge(writers, since).await;
 }
 
-/// The guard, and the guard with the daemon: nothing of PostgreSQL is left behind.
+/// Kills the guard, with and without the daemon. No PostgreSQL process is left behind.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_guard_is_killed() {
     let cluster = Cluster::start("the_guard_is_killed", &Options::default()).await;
@@ -125,7 +126,7 @@ async fn the_guard_is_killed() {
     cluster.judge(vec![writer], since).await;
 }
 
-/// Whole nodes: of the primary, of the Raft leader, and of both at once where they are one.
+/// Kills whole nodes: the primary's, the Raft leader's, and both.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_is_lost() {
     let cluster = Cluster::start("a_node_is_lost", &Options::default()).await;

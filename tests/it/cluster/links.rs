@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use quorate_harness::{Cluster, HEAL, LongLine, Mode, Options, PrivateNetwork, until};
 
-/// Longer than the lease of these tests: a primary that cannot renew is gone by then.
+/// Longer than the lease in these tests, so a primary that cannot renew has stopped by then.
 const LEASE_AND_MORE: Duration = Duration::from_secs(7);
 
 fn options() -> Options {

@@ -1,4 +1,4 @@
-//! What was logged anywhere, read from elsewhere.
+//! Tests of reading any node's logs remotely with `hactl logs` and `hactl report`.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};
@@ -15,7 +15,7 @@ fn texts(lines: &Value) -> Vec<&str> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn logs_are_read_from_anywhere() {
-    // What may be a secret, and what users type, stands in PostgreSQL's log.
+    // Make PostgreSQL log possible secrets and user statements.
     let parameters = ["archive_command = \"test of-the-archive\"", "log_statement = \"all\""];
     let parameters = parameters.map(str::to_owned).to_vec();
     let options =
@@ -150,7 +150,7 @@ async fn logs_are_read_from_anywhere() {
     cluster.healed().await;
 }
 
-/// The passwords of members among themselves, which stand in files of the form
+/// Returns the replication and other internal passwords, from files of the form
 /// `host:port:database:user:password`.
 fn passwords(dir: &Path) -> Vec<String> {
     let own = |path: &PathBuf| !path.components().any(|part| part.as_os_str() == "main");
@@ -162,7 +162,7 @@ fn passwords(dir: &Path) -> Vec<String> {
     texts.flat_map(|text| text.lines().filter_map(of).collect::<Vec<_>>()).collect()
 }
 
-/// All files below a directory, by their paths within it.
+/// Returns the contents of all files below a directory, by relative path.
 fn files(dir: &Path) -> BTreeMap<String, String> {
     let (mut found, mut to_see) = (BTreeMap::new(), vec![dir.to_owned()]);
     while let Some(path) = to_see.pop() {

@@ -1,11 +1,11 @@
-//! What `docs/operate.md` tells an operator to do in several steps, done step by step.
+//! Tests that follow the multi-step procedures in `docs/operate.md`.
 
 use std::time::Instant;
 
 use quorate_harness::config::put;
 use quorate_harness::{Cluster, Hactl, Mode, Node, Options, SUPERUSER_PASSWORD, restart_timing};
 
-/// Runs a statement on the primary like somebody who has a shell on this node, and no password.
+/// Runs a statement on the primary as a user with a shell on this node and no password.
 async fn psql(cluster: &Cluster, node: &Node, sql: &str) -> Hactl {
     let config = node.config();
     let config = config.to_str().expect("a path");
@@ -13,7 +13,7 @@ async fn psql(cluster: &Cluster, node: &Node, sql: &str) -> Hactl {
     cluster.hactl_with(&arguments, &[("HOME", "/nonexistent")]).await
 }
 
-/// Restarts `hanode` everywhere, the node of the primary first; PostgreSQL goes on.
+/// Restarts `hanode` on all nodes, the primary's first. PostgreSQL keeps running.
 async fn restart_daemons(cluster: &Cluster) {
     let mut nodes = vec![cluster.primary().await];
     nodes.extend(cluster.standbys().await);
@@ -24,7 +24,7 @@ async fn restart_daemons(cluster: &Cluster) {
     }
 }
 
-/// Adds lines to the section of the node's member, which is the last one.
+/// Appends lines to the node's member section, which is the last in its file.
 fn add_to_member(node: &Node, lines: &str) {
     let text = std::fs::read_to_string(node.config()).expect("a configuration");
     put(&node.config(), &format!("{text}\n{lines}\n"), 0o644);

@@ -1,22 +1,22 @@
-//! Hundreds of switchovers in a row under load: nothing may grow with their number.
+//! Leak test: hundreds of consecutive switchovers under load must not increase resource use.
 //!
-//! `make marathon` runs it; it takes some seconds for each.
+//! Run it with `make marathon`. Each switchover takes a few seconds.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use quorate_harness::{Cluster, Mode, Node, Options, SOON, until};
 
-/// What a node uses.
+/// Resource use of a node.
 #[derive(Debug, Clone, Copy)]
 struct Use {
     memory_kib: usize,
     files: usize,
     threads: usize,
     slots: usize,
-    /// Of the agreed state.
+    /// Size of the Raft store.
     store_kib: usize,
-    /// Of everything else that the daemon keeps, without logs and data.
+    /// Size of the daemon's other state, without logs and data.
     state_kib: usize,
 }
 
@@ -25,7 +25,7 @@ fn kib(path: &Path) -> usize {
     let size = |entry: std::fs::DirEntry| match entry.metadata() {
         Ok(found) if found.is_dir() => kib(&entry.path()),
         Ok(found) => found.len().div_ceil(1024) as usize,
-        // Gone meanwhile.
+        // Deleted meanwhile.
         Err(_) => 0,
     };
     entries.flatten().map(size).sum()
@@ -69,7 +69,7 @@ async fn switchovers_leave_nothing_behind() {
     let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
     let (mut before, mut took) = (Vec::new(), Vec::new());
     for number in 0..count {
-        // By then everything has been used once.
+        // Take the baseline after a warm-up.
         if number == count.div_ceil(10) {
             before = all(&cluster).await;
             eprintln!("after {number}: {before:#?}");
@@ -77,7 +77,8 @@ async fn switchovers_leave_nothing_behind() {
         let to = &cluster.standbys().await[number % 2].member;
         cluster.healed().await;
         let begun = Instant::now();
-        // Walsenders were just begun anew for the last change, and the standby's word of that may come late.
+        // The last switchover has just restarted the walsenders, and the standby's report of that
+        // may be late.
         let taken = || async {
             Some(cluster.switchover(to).await)
                 .filter(|a| !a.stderr.contains("switchover.target-streams"))
@@ -102,7 +103,7 @@ async fn switchovers_leave_nothing_behind() {
         let text = format!("{before:?} became {after:?}");
         assert!(grown(|u| u.files) <= 8 && grown(|u| u.threads) <= 8, "{text}");
         assert_eq!(grown(|u| u.slots), 0, "{text}");
-        // The newest events, the log since the last snapshot and allocators have room of their own.
+        // Allow for recent events, the Raft log since the last snapshot, and allocator overhead.
         assert!(grown(|u| u.memory_kib) <= 24 << 10, "{text}");
         assert!(grown(|u| u.store_kib) <= 48 << 10, "{text}");
         assert!(grown(|u| u.state_kib) <= 1 << 10, "{text}");

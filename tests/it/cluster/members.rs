@@ -1,4 +1,4 @@
-//! Members and clusters that come and go, by the operator's word.
+//! Tests of adding and removing members and clusters.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use quorate_node::rpc::agent_client::GrpcTransport;
 use quorate_types::NodeName;
 use serde_json::Value;
 
-/// Kinds of events that the history has, in order.
+/// Returns the kinds of the events in the history, in order.
 async fn kinds(cluster: &Cluster) -> Vec<String> {
     let name = |e: Value| e["kind"].as_object()?.keys().next().cloned();
     cluster.history().await.into_iter().filter_map(name).collect()
@@ -32,7 +32,7 @@ async fn slot_is_gone(cluster: &Cluster, node: &Node, of: &str) {
         .await;
 }
 
-/// The member's PostgreSQL is gone, and its data is where it was.
+/// Waits until the member's PostgreSQL has stopped, and checks that its data is still in place.
 async fn stopped_with_data(node: &Node) {
     let dir = node.data_dir();
     until("its PostgreSQL is stopped", HEAL, || async {
@@ -42,7 +42,7 @@ async fn stopped_with_data(node: &Node) {
     assert!(dir.join("PG_VERSION").exists(), "its data is kept");
 }
 
-/// A standby leaves and comes back; a dead one is forgotten; the primary stays.
+/// A standby is removed and added again, a dead one is removed, and the primary stays.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_leaves_and_comes_back() {
     // The control plane keeps its majority when the last member is lost.
@@ -119,7 +119,7 @@ async fn a_standby_leaves_and_comes_back() {
     cluster.judge(writers, since).await;
 }
 
-/// A second cluster on the same nodes and the same control plane comes and goes.
+/// Creates and removes a second cluster on the same nodes and control plane.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_clusters_on_one_control_plane() {
     let cluster = Cluster::start("two_clusters_on_one_control_plane", &Options::default()).await;
@@ -210,7 +210,8 @@ async fn two_clusters_on_one_control_plane() {
     cluster.judge(writers, since).await;
 }
 
-/// Its name was given to another host while it was away: it stays down, and its data is kept.
+/// A member's name is given to another host while it is down. It then stays stopped and keeps its
+/// data.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_name_that_went_to_another_host_is_not_taken_back() {
     let name = "a_name_that_went_to_another_host_is_not_taken_back";

@@ -1,5 +1,5 @@
-//! How commits wait for standbys, as the operator chose: what is done when standbys go, and what
-//! is promoted without whom.
+//! Tests of the synchronous replication modes: behavior when standbys are lost, and which member
+//! may be promoted.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,8 @@ fn with(lines: &[&str]) -> Options {
     Options { cluster, ..Options::default() }
 }
 
-/// The newest synchronous configuration: how many must confirm, and of whom.
+/// Returns the newest synchronous configuration: the number of acknowledgments required, and from
+/// which members.
 fn sync(status: &Status) -> (u64, Vec<String>) {
     let newest = status.cluster()["syncs"].as_array().and_then(|s| s.last()).cloned();
     let newest = newest.unwrap_or(Value::Null);
@@ -30,14 +31,14 @@ async fn until_sync(cluster: &Cluster, what: &str, wanted: impl Fn(u64, &[String
     .await;
 }
 
-/// The events of a kind in the history.
+/// Returns the events of this kind in the history.
 async fn events(cluster: &Cluster, kind: &str) -> Vec<Value> {
     let all = cluster.history().await;
     all.into_iter().filter_map(|e| e["kind"].get(kind).cloned()).collect()
 }
 
-/// Two members and a witness: nothing that was acknowledged is lost, whoever goes, and the other
-/// goes on alone.
+/// With two members and a witness, losing either member loses no acknowledged commit, and the other
+/// continues alone.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_members_and_a_witness() {
     let options = Options { nodes: 3, witnesses: 1, ..Options::default() };
@@ -81,7 +82,7 @@ async fn two_members_and_a_witness() {
     .await;
     let text = refused["text"].as_str().expect("a text");
     assert!(text.contains("needs the member that held epoch"), "{text}");
-    // That it does not happen has no other end.
+    // There is no event to wait for, so sleep.
     tokio::time::sleep(Duration::from_secs(6)).await;
     assert_eq!(cluster.leaders_status().await.epoch(), before.epoch());
     primary.start();
@@ -91,8 +92,8 @@ async fn two_members_and_a_witness() {
     cluster.judge(writers, since).await;
 }
 
-/// The quorum shrinks to the floor and grows again; below the floor commits wait, and are not
-/// lost; a cancelled wait is unknown, never acknowledged.
+/// The quorum shrinks to its minimum and grows again. Below the minimum, commits wait and are not
+/// lost. A canceled wait has an unknown outcome and is never acknowledged.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_quorum_shrinks_and_grows() {
     // The control plane keeps its majority when both standbys are gone.
@@ -158,7 +159,7 @@ async fn the_quorum_shrinks_and_grows() {
     .await;
 }
 
-/// `strict`: without the quorum commits wait for ever, and a takeover waits for it too.
+/// With `strict`, commits and failovers wait indefinitely for the quorum.
 #[tokio::test(flavor = "multi_thread")]
 async fn strict_waits() {
     let options = with(&["write_quorum = 2", "strict = true", "shrink_after_ms = 1000"]);
@@ -184,7 +185,7 @@ async fn strict_waits() {
     cluster.judge(writers, since).await;
 }
 
-/// `priority`: the first of the list that is there confirms; then the next.
+/// With `priority`, the first available standby in the list is synchronous, then the next.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_of_a_list_confirms() {
     let options = with(&["synchronous = \"priority\""]);
@@ -198,7 +199,7 @@ async fn the_first_of_a_list_confirms() {
     let names = conn.must("SHOW synchronous_standby_names").await;
     assert!(names.starts_with("FIRST 1 ("), "{names}");
     let first = || async {
-        // What follows the point tells a private name from a guess.
+        // Strip the suffix after the dot, which makes the name unguessable.
         let sql = "SELECT min(split_part(application_name, '.', 1)) FROM pg_stat_replication \
                    WHERE sync_state = 'sync'";
         conn.must(sql).await
@@ -225,7 +226,8 @@ async fn the_first_of_a_list_confirms() {
     cluster.judge(writers, since).await;
 }
 
-/// Asynchronous: a failover happens by itself only within what may be lost, and says so.
+/// In asynchronous mode, automatic failover happens only within the loss limit, and the possible
+/// loss is recorded.
 #[tokio::test(flavor = "multi_thread")]
 async fn asynchronous_takeovers_are_bounded() {
     let options = with(&["synchronous = \"async\"", "max_lag_bytes = 1048576"]);
@@ -250,8 +252,8 @@ async fn asynchronous_takeovers_are_bounded() {
     }
 }
 
-/// Without a bound nothing asynchronous is given up by itself: an operator says so, and it is
-/// recorded who did and what was at stake.
+/// Without a loss limit, an asynchronous cluster never fails over automatically. The operator must
+/// accept the loss, and the history records who did and what was at risk.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_operator_accepts_a_loss() {
     let options = with(&["synchronous = \"async\""]);

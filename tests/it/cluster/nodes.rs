@@ -1,4 +1,4 @@
-//! The walks of an operator through changes of the control plane's nodes, while clients write.
+//! Tests of adding, removing and replacing control plane nodes while clients write.
 
 use std::time::Instant;
 
@@ -32,13 +32,13 @@ fn refused(answer: &Hactl, rule: &str) {
     assert!(answer.stderr.contains(&format!("rule: {rule}")), "{answer:?}");
 }
 
-/// From the one node that everything began on to three, and back to the one that came last.
+/// Grows from the founding node to three voters, then shrinks back to one.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_node_grows_to_three_and_back_to_one() {
     let options = Options { nodes: 3, witnesses: 2, ..Options::default() };
     let cluster = Cluster::prepare("one_node_grows_to_three_and_back_to_one", &options);
     let cluster = &cluster;
-    // The first node knows of itself only, and its file stays like that.
+    // The first node's configuration file lists only itself, and is never updated.
     let alone = Options { nodes: 1, ..options.clone() };
     let host = cluster.nodes[0].host.clone();
     let text = quorate_harness::text(0, &[host], &Options { witnesses: 0, ..alone });
@@ -64,11 +64,11 @@ async fn one_node_grows_to_three_and_back_to_one() {
     let other = [&other[..], &["--secret-file", secret.to_str().unwrap()]].concat();
     refused(&cluster.hactl(&other).await, "node.one-change");
     must_join(cluster, n2, &file, &[]).await;
-    // Somebody else has a copy of the file.
+    // A copy of the join file cannot be used a second time.
     let stolen = join(cluster, n3, &file, &[]).await;
     let errors = String::from_utf8_lossy(&stolen.stderr).into_owned();
     assert!(!stolen.status.success() && errors.contains("was used before"), "{errors}");
-    // The daemon that leads is gone in the middle of it; the change goes on after its restart.
+    // The leader's daemon dies during the change, which continues after its restart.
     n1.kill_daemon().await;
     n1.start();
     until_voters(cluster, "the second votes", &[(1, "n1"), (2, "n2")]).await;
@@ -109,7 +109,7 @@ async fn one_node_grows_to_three_and_back_to_one() {
         second["last_contact_ms"].as_u64().is_none_or(|ms| ms > 2000).then_some(())
     })
     .await;
-    // The third is alive, the second is not: without the third there would be no majority.
+    // The third node is alive and the second is not, so removing the third would lose the majority.
     until("the dead one is noticed", HEAL, || async {
         let answer = cluster.hactl(&["node", "remove", "n3", "--yes"]).await;
         answer.stderr.contains("node.majority").then_some(())
@@ -132,7 +132,7 @@ async fn one_node_grows_to_three_and_back_to_one() {
     n3.wait_end(HEAL).await;
     assert!(n3.daemon_log()[before..].contains(said), "{}", &n3.daemon_log()[before..]);
     cluster.rows_flow(15).await;
-    // Nor does the host come back by its old join file, as long as its store is there.
+    // The host cannot rejoin with its old join file while its store exists.
     std::fs::remove_file(n3.config()).unwrap();
     let again = join(cluster, n3, &file, &[]).await;
     let errors = String::from_utf8_lossy(&again.stderr).into_owned();
@@ -140,7 +140,7 @@ async fn one_node_grows_to_three_and_back_to_one() {
     cluster.judge(writers, since).await;
 }
 
-/// A node dies for good; another machine takes its name, under a new identity.
+/// A node is lost permanently. Another machine takes its name, with a new node ID.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_node_is_replaced() {
     let cluster = Cluster::start("a_dead_node_is_replaced", &Options::default()).await;
@@ -171,7 +171,7 @@ async fn a_dead_node_is_replaced() {
     let file = add(cluster, lost, "controller,agent").await;
     let sections = cluster.dir().join("sections.toml");
     let from = old.find("[[cluster]]").unwrap();
-    // The section of times is the control plane's, and comes with the join file.
+    // The timing section belongs to the control plane and comes with the join file.
     std::fs::write(&sections, &old[from..]).unwrap();
     must_join(cluster, lost, &file, &["--with", sections.to_str().unwrap()]).await;
     let mut wanted: Vec<(u64, &str)> = cluster
@@ -206,8 +206,8 @@ async fn a_dead_node_is_replaced() {
     assert!(happened.stdout.contains("votes from now on"), "{happened:?}");
 }
 
-/// Only the store of a controller is lost: its host comes back under a new identity, and the member
-/// there keeps its data.
+/// Only a controller's store is lost. Its host rejoins with a new node ID, and its member keeps its
+/// data.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_controller_without_its_store_comes_back() {
     let name = "a_controller_without_its_store_comes_back";
@@ -230,8 +230,8 @@ async fn a_controller_without_its_store_comes_back() {
     assert!(kept.exists(), "the member has its data still");
 }
 
-/// A controller is removed whose file has a member: its hanode goes on for the member, also after a
-/// restart.
+/// A controller that also runs a member is removed. Its `hanode` keeps running for the member, even
+/// after a restart.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_removed_controller_goes_on_for_its_members() {
     let name = "a_removed_controller_goes_on_for_its_members";

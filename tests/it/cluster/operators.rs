@@ -1,4 +1,4 @@
-//! What an operator does by hand, past the control plane, is noticed and mended.
+//! Tests that manual changes that bypass the control plane are detected and repaired.
 
 use std::time::Instant;
 

@@ -1,4 +1,5 @@
-//! The page over a real cluster: a browser clicks a switchover, and sees a failover as it happens.
+//! Tests of the web UI on a real cluster: a browser starts a switchover and watches a failover
+//! live.
 
 use quorate_harness::{Browser, Cluster, HEAL, Options};
 
@@ -10,7 +11,7 @@ async fn a_browser_switches_over_and_sees_a_failover_as_it_happens() {
     cluster.healed().await;
     let (old, next) = (cluster.primary().await, cluster.standbys().await[0]);
 
-    // The page of the node that will die.
+    // Open the web UI of the node that will be killed.
     let mut browser = Browser::open(&format!("http://{}:8008", next.host));
     browser.sees(&format!("{} takes writes; both standbys confirm", old.member));
     browser.sees("survives the loss of one node");
@@ -30,7 +31,7 @@ async fn a_browser_switches_over_and_sees_a_failover_as_it_happens() {
     browser.sees("switchover by ann");
     browser.sees(&format!("{} takes writes; both standbys confirm", next.member));
 
-    // Its headlines from here on.
+    // Record every headline from here on.
     browser.value(
         "window.said = []; new MutationObserver(() => said.push(document.querySelector('h1')?.textContent))
             .observe(document.getElementById('one'), { subtree: true, childList: true, characterData: true })",

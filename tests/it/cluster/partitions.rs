@@ -1,17 +1,17 @@
-//! Nodes are cut off from each other.
+//! Tests of network partitions between nodes.
 
 use std::time::{Duration, Instant};
 
 use quorate_harness::{Cluster, Mode, Node, Options, PrivateNetwork};
 
-/// How the primary is cut off.
+/// How the primary is partitioned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Cut {
-    /// From the other nodes alone: clients still reach it, and write.
+    /// From the other nodes only. Clients still reach it and write.
     FromPeers,
-    /// From everybody.
+    /// From nodes and clients.
     Unplugged,
-    /// It hears the others, and they do not hear it.
+    /// It receives from the other nodes, but they receive nothing from it.
     OneWay,
 }
 
@@ -55,13 +55,14 @@ fn the_primary_is_cut_off() {
     });
 }
 
-/// Cuts that must not disturb the primary.
+/// Partitions that must not affect the primary.
 #[test]
 fn others_are_cut_off() {
     PrivateNetwork::run(3, |network| async {
         let cluster = Cluster::start_on("others_are_cut_off", network, &Options::default()).await;
         let cluster = &cluster;
-        // A primary's node that leads the control plane gives that away after some seconds.
+        // If the primary's node is the Raft leader, it transfers the leadership after a few
+        // seconds.
         cluster.settled_leader().await;
 
         for scenario in ["Raft leader", "other standby", "link between the standbys"] {
@@ -78,7 +79,7 @@ fn others_are_cut_off() {
                 "other standby" => cluster.network().unplug(third),
                 _ => cluster.network().cut(leader, third),
             }
-            // That it does not happen has no other end: longer than two leases.
+            // Sleep for longer than two leases. There is no event to wait for.
             tokio::time::sleep(Duration::from_secs(7)).await;
             cluster.rows_flow(20).await;
             let during = cluster.leaders_status().await;

@@ -56,7 +56,8 @@ async fn a_standby_catches_up_from_one_that_cannot_be_promoted() {
     until_shown(&cluster, &["history"], &["fetched WAL up to"]).await;
 }
 
-/// A node's own PostgreSQL installation: links to the machine's, but for the files that tests replace.
+/// A per-node PostgreSQL installation: symlinks to the machine's, except for the files that tests
+/// replace.
 struct Installation {
     server: PathBuf,
     libdir: PathBuf,
@@ -96,7 +97,8 @@ impl Installation {
 /// Replaces a file with a copy of itself, as a package manager would.
 fn replace(file: &Path) {
     let new = file.with_extension("new");
-    // In a process of its own: a child that inherited our open file would make it "text file busy".
+    // Copy in a separate process. If a child inherited our open file, executing it would fail with
+    // "text file busy".
     assert!(Command::new("cp").arg(file).arg(&new).status().expect("cp").success());
     std::fs::rename(&new, file).expect("rename");
 }

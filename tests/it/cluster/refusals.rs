@@ -1,4 +1,4 @@
-//! What a daemon refuses before it touches anything.
+//! Tests of the errors that stop the daemon at startup, before it changes anything.
 
 use std::fs;
 use std::net::TcpListener;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_harness::{Cluster, Node, Options, until_seen};
 
-/// Runs the daemon of a node that must not start; returns what it said.
+/// Starts the daemon of a node, expects it to fail, and returns its log output.
 async fn refused(node: &Node) -> String {
     let before = fs::read(node.log()).unwrap_or_default().len();
     node.start();
@@ -26,7 +26,7 @@ async fn a_daemon_does_not_start() {
     let node = &cluster.nodes[0];
     let good = fs::read_to_string(node.config()).expect("a configuration");
 
-    // From, to, and what has to be said.
+    // Text to replace, its replacement, and the words expected in the error.
     let table: &[(&str, &str, &[&str])] = &[
         (
             "control_plane = \"test\"",
@@ -73,7 +73,8 @@ async fn a_daemon_does_not_start() {
     assert!(answer.contains(&node.api()) && answer.contains("in use"), "{answer}");
     drop(taken);
 
-    // A second daemon on the directory of the first, with another port: the lock says who runs.
+    // Start a second daemon on the same directory with another port. The error names the PID of the
+    // lock holder.
     node.start();
     let lock = node.state_dir().join("hanode.pid");
     let pid = node.daemon().pid().to_string();
@@ -91,7 +92,7 @@ async fn a_daemon_does_not_start() {
     assert!(node.daemon().is_alive());
 }
 
-/// A member of another name in the same place, and two nodes that claim one member.
+/// A node that claims the member of another node is refused, and the real member keeps streaming.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_is_not_two() {
     let cluster = Cluster::start("a_member_is_not_two", &Options::default()).await;

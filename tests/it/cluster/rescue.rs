@@ -1,4 +1,4 @@
-//! The majority of the controllers is lost for good, and the control plane is recovered by hand.
+//! Tests of manual control plane recovery after a majority of the controllers is permanently lost.
 
 use std::path::PathBuf;
 use std::time::Instant;
@@ -6,7 +6,7 @@ use std::time::Instant;
 use quorate_harness::{Cluster, HEAL, Hactl, Mode, Node, Options, until};
 use serde_json::Value;
 
-/// Runs `hactl`, which has to succeed.
+/// Runs `hactl` and asserts that it succeeds.
 async fn must(cluster: &Cluster, arguments: &[&str]) -> Hactl {
     let answer = cluster.hactl(arguments).await;
     assert_eq!(answer.code, 0, "hactl {arguments:?}: {answer:?}");
@@ -17,12 +17,12 @@ fn text(path: PathBuf) -> String {
     path.into_os_string().into_string().expect("UTF-8")
 }
 
-/// The data_dir of a node.
+/// Returns the node's `data_dir` setting.
 fn data_dir(node: &Node) -> String {
     text(node.state_dir())
 }
 
-/// The finding of this rule, once it is there.
+/// Waits until `hactl explain` has a finding for `rule`, and returns its text.
 async fn finding(cluster: &Cluster, rule: &str) -> String {
     until(&format!("the rule {rule} is explained"), HEAL, || async {
         let answer = cluster.hactl(&["--timeout", "3s", "explain", "-o", "json"]).await.json()?;
@@ -33,7 +33,7 @@ async fn finding(cluster: &Cluster, rule: &str) -> String {
     .await
 }
 
-/// The events of a kind in the history.
+/// Returns the history events of the given kind.
 async fn events(cluster: &Cluster, kind: &str) -> Vec<Value> {
     let all = cluster.history().await;
     all.into_iter().filter_map(|e| e["kind"].get(kind).cloned()).collect()
@@ -48,11 +48,11 @@ async fn until_logged(node: &Node, what: &str) {
     until(&format!("{} says {what:?}", node.name), HEAL, look).await;
 }
 
-/// Two of three nodes burn down. The third goes on by the operator's word, with every row; and when
-/// the two come back after all, with the stores of before, they decide nothing any more.
+/// Two of three nodes are lost. After the operator's recovery the third continues with every row.
+/// When the two return with their old Raft stores, they take no part in decisions.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_of_three_nodes_are_lost() {
-    // Every acknowledged row is on all three, until two have been gone for a while.
+    // Every acknowledged row is on all three nodes until two have been down for a while.
     let lines = ["write_quorum = 2", "write_quorum_min = 0"].map(str::to_owned).to_vec();
     let options = Options { cluster: lines, ..Options::default() };
     let cluster = Cluster::start("two_of_three_nodes_are_lost", &options).await;
@@ -141,8 +141,9 @@ async fn two_of_three_nodes_are_lost() {
     assert_eq!(controllers.map(|c| c.len()), Some(1), "{shown:?}");
 }
 
-/// Three of five controllers are lost, and both members live: a primary is there again without a
-/// word of the operator. Then all controllers are lost, and the state comes back from an old file.
+/// Three of five controllers are lost while both members survive, so recovery yields a primary
+/// without a forced failover. Then all controllers are lost and the state is restored from an old
+/// snapshot.
 #[tokio::test(flavor = "multi_thread")]
 async fn all_members_live() {
     let options = Options { nodes: 5, witnesses: 3, ..Options::default() };
@@ -175,7 +176,7 @@ async fn all_members_live() {
     }
     let refused = cluster.hactl(&arguments).await;
     if refused.stderr.contains("recovery.longest-log") {
-        // The one that was retired had more: it is the one to go on from.
+        // The retired controller had the longer Raft log, so recovery would have to start from it.
         panic!("n1 has to be retired instead: {refused:?}");
     }
     assert_eq!(refused.code, 0, "{refused:?}");

@@ -1,4 +1,4 @@
-//! Daemons and whole clusters stop and start again, in order and not.
+//! Tests of clean and unclean restarts of daemons and whole clusters.
 
 use std::fs;
 use std::time::Instant;
@@ -7,10 +7,10 @@ use quorate_harness::{Cluster, HEAL, Mode, Options, SOON, postgres_program, unti
 
 use super::takeovers::at_line;
 
-/// A restart of every daemon, one after the other, is no outage: the same PostgreSQL go on.
+/// A rolling restart of all daemons causes no outage and restarts no PostgreSQL server.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_daemon_is_restarted() {
-    // However slow the machine is, a daemon is back before the lease of its member ends.
+    // Long enough that a daemon is back before its member's lease expires, even on a slow machine.
     let timing = vec!["ttl_ms = 60000".to_owned(), "suspect_ms = 50000".to_owned()];
     let options = Options { timing, ..Options::default() };
     let cluster = Cluster::start("every_daemon_is_restarted", &options).await;
@@ -34,8 +34,8 @@ async fn every_daemon_is_restarted() {
     assert_eq!((verdict.refused, verdict.unknown), (0, 0), "no client noticed");
 }
 
-/// Everything stops in order, all at once; nothing is left; everything starts with its data. Then
-/// the same without any order, as in a loss of power.
+/// All nodes shut down cleanly at once, leave no process behind, and restart with their data. The
+/// second round kills them instead, as in a power failure.
 #[tokio::test(flavor = "multi_thread")]
 async fn everything_stops_and_starts() {
     let cluster = Cluster::start("everything_stops", &Options::default()).await;
@@ -78,7 +78,7 @@ async fn everything_stops_and_starts() {
     }
 }
 
-/// What is taken away from a node, or put in its place, is noticed and never silently replaced.
+/// Missing or foreign data on a node is detected and never silently replaced.
 #[tokio::test(flavor = "multi_thread")]
 async fn data_is_lost_or_foreign() {
     let cluster = Cluster::start("data_is_lost_or_foreign", &Options::default()).await;
@@ -133,7 +133,7 @@ async fn data_is_lost_or_foreign() {
     writer.stop().await;
 }
 
-/// The whole control plane forgets everything: nothing is made beside the data that survives.
+/// After all Raft stores are wiped, no new cluster is bootstrapped next to the surviving data.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_control_plane_is_wiped() {
     let cluster = Cluster::start("the_control_plane_is_wiped", &Options::default()).await;
@@ -159,7 +159,7 @@ async fn the_control_plane_is_wiped() {
     }
 }
 
-/// The source of a copy is lost in the middle of it.
+/// The source server crashes while a standby clones it.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_source_of_a_copy_is_lost() {
     let cluster = Cluster::start("the_source_of_a_copy_is_lost", &Options::default()).await;
@@ -185,7 +185,7 @@ async fn the_source_of_a_copy_is_lost() {
     cluster.judge(vec![writer], since).await;
 }
 
-/// Runs `initdb` for another cluster at this place; returns its identifier.
+/// Runs `initdb` in `pgdata` to create an unrelated cluster, and returns its system identifier.
 fn make_foreign(pgdata: &std::path::Path) -> String {
     fs::create_dir(pgdata).expect("a directory");
     let user = passwd("postgres");
@@ -206,12 +206,12 @@ fn make_foreign(pgdata: &std::path::Path) -> String {
     foreign_identifier(pgdata)
 }
 
-/// A file with a password that nobody needs.
+/// Returns a file with a throwaway password.
 fn password_file() -> fs::File {
     use std::io::{Seek, Write};
     let mut file = tempfile::tempfile().expect("a file");
     file.write_all(b"another password\n").and_then(|()| file.rewind()).expect("it is written");
-    // The program opens it by a name below /dev, as another user.
+    // `initdb` opens the file as `/dev/stdin`, under another user.
     use std::os::unix::fs::PermissionsExt;
     file.set_permissions(fs::Permissions::from_mode(0o644)).expect("chmod");
     file
@@ -228,7 +228,7 @@ fn foreign_identifier(pgdata: &std::path::Path) -> String {
     line.unwrap_or_else(|| panic!("{text}")).trim().to_owned()
 }
 
-/// User and group of a name, from /etc/passwd.
+/// Looks up the UID and GID of a user in `/etc/passwd`.
 fn passwd(name: &str) -> (u32, u32) {
     let text = fs::read_to_string("/etc/passwd").expect("/etc/passwd");
     let line = text.lines().find(|l| l.split(':').next() == Some(name)).expect("the user");

@@ -1,4 +1,5 @@
-//! Every member finds its way back, and each is used as the operator has tagged it.
+//! Tests of members rejoining the cluster, and of member tags: cascading replication, clone source
+//! and replay delay.
 
 use std::fs;
 use std::io::Write;
@@ -8,20 +9,20 @@ use quorate_harness::{Cluster, HEAL, Mode, Node, Options, SOON, Status, until};
 
 use super::takeovers::at_line;
 
-/// A cluster whose members have these tags, as lines of their configurations, by node.
+/// Starts a cluster with member tags, given as pairs of node index and configuration line.
 async fn tagged(name: &str, options: &Options, tags: &[(usize, &str)]) -> Cluster {
     let cluster = Cluster::prepare(name, options);
     for (i, line) in tags {
         let path = cluster.nodes[*i].config();
         let mut file = fs::File::options().append(true).open(path).expect("a configuration");
-        // `[[member]]` is its last section.
+        // `[[member]]` is the last section of the file.
         writeln!(file, "{line}").expect("written");
     }
     cluster.bring_up(options).await;
     cluster
 }
 
-/// Makes this member the primary, if it is not.
+/// Switches over to `member` unless it is already the primary.
 async fn lead(cluster: &Cluster, member: &str) -> Status {
     let before = cluster.healed().await;
     if before.primary().as_deref() == Some(member) {
@@ -34,7 +35,8 @@ async fn lead(cluster: &Cluster, member: &str) -> Status {
     after
 }
 
-/// Whom a member streams from beside the primary; `None` where it does not stream.
+/// Returns the standby that `member` streams from, an empty string for the primary, or `None` if it
+/// is not streaming.
 async fn upstream(cluster: &Cluster, member: &str) -> Option<String> {
     let status = cluster.leaders_status().await;
     let members = status.0["clusters"][0]["members"].as_array().cloned()?;
@@ -51,11 +53,11 @@ async fn streams_from(cluster: &Cluster, member: &str, from: &str) {
     .await;
 }
 
-/// Waits until something of this kind was noticed of a member, with these words.
+/// Waits for a history event about `member` that contains all of `words`.
 async fn noticed(cluster: &Cluster, member: &str, words: &[&str]) {
     let what = format!("{words:?} of {member} in the history");
     until(&what, SOON, || async {
-        // A daemon that was just started may know nothing yet.
+        // A daemon that has just started may have no history yet.
         let answer = cluster.hactl(&["history", "-n", "400", "-o", "json"]).await.json()?;
         let events = answer.as_array().or(answer["events"].as_array())?.clone();
         let found = events.iter().map(ToString::to_string);
@@ -76,11 +78,12 @@ fn log_size(node: &Node) -> usize {
     fs::metadata(node.log()).map_or(0, |m| m.len() as usize)
 }
 
-/// The third member streams from the second: while that is there, and from the primary while it is
-/// not; and when it is made primary itself.
+/// The third member streams from the second. It falls back to the primary while the second is down,
+/// and keeps streaming when the second is promoted.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_behind_a_standby() {
-    // Two members may confirm, as in a cluster of two: alone each goes on.
+    // Only two members can be synchronous, as in a two-node cluster, so each must be able to
+    // continue alone.
     let options = Options {
         cluster: vec!["write_quorum_min = 0".into(), "shrink_after_ms = 2000".into()],
         ..Options::default()
@@ -139,7 +142,8 @@ async fn a_standby_behind_a_standby() {
     cluster.judge(writers, since).await;
 }
 
-/// A member is copied from a standby that is there for it; where that dies midway, from the primary.
+/// A member is cloned from a standby tagged `clonefrom`, or from the primary if that standby
+/// crashes during the clone.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_is_taken_from_a_standby() {
     let options = Options::default();
@@ -190,8 +194,9 @@ async fn a_copy_is_taken_from_a_standby() {
     cluster.judge(vec![writer], since).await;
 }
 
-/// Somebody promotes a standby past the control plane, while the daemon runs and while it does not.
-/// It acknowledges nothing, is turned back without a copy, and may be made primary in order.
+/// A standby is promoted outside the control plane, once with its daemon running and once without.
+/// It acknowledges no commit, is rewound without a re-clone, and can later be the target of a
+/// switchover.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_is_promoted_by_hand() {
     let cluster = Cluster::start("a_standby_is_promoted_by_hand", &Options::default()).await;
@@ -209,12 +214,13 @@ async fn a_standby_is_promoted_by_hand() {
             standby.terminate_daemon().await;
         }
         conn.must_or_disconnect("SELECT pg_promote(true)").await;
-        // What somebody forces upon it goes, and is acknowledged to nobody who asks for that.
+        // A write forced with `synchronous_commit = local` is discarded later. A synchronous commit
+        // would not be acknowledged.
         let forced = "SET default_transaction_read_only = off; SET synchronous_commit = local; \
                       CREATE TABLE forced (n int)";
         let _ = conn.rows(forced).await;
         if !daemon_is_there {
-            // Nothing of it runs any more when the daemon is back.
+            // Kill PostgreSQL and its guard before the daemon returns.
             let tree = standby.tree();
             tree.postmaster().signal(libc::SIGKILL);
             tree.guard.signal(libc::SIGKILL);
@@ -230,7 +236,7 @@ async fn a_standby_is_promoted_by_hand() {
         let log = log_since(standby, seen);
         assert!(log.contains("action=Rewind") && !log.contains("action=Clone"), "{log}");
 
-        // The number that it took is the one of the next epoch.
+        // The next epoch has the timeline ID that the manual promotion used.
         let writer = cluster.writer(Mode::Fresh);
         lead(&cluster, &standby.member).await;
         cluster.judge(vec![writer], since).await;
@@ -239,7 +245,7 @@ async fn a_standby_is_promoted_by_hand() {
     }
 }
 
-/// The daemon is killed in the middle of a rewind, and the cluster fails over in the middle of one.
+/// A rewind is interrupted, once by a daemon crash and once by a failover.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rewind_is_cut_off() {
     let options =
@@ -254,7 +260,7 @@ async fn a_rewind_is_cut_off() {
         let primary = cluster.primary().await;
         let standby = cluster.standbys().await[0];
         let conn = cluster.superuser(standby.index).await;
-        // Its own timeline has to be turned back.
+        // Promote the standby so that it needs a rewind.
         let promote =
             tokio::spawn(async move { conn.must_or_disconnect("SELECT pg_promote(false)").await });
         let struck = tokio::task::block_in_place(|| {
@@ -279,7 +285,7 @@ async fn a_rewind_is_cut_off() {
     }
 }
 
-/// A standby that applies WAL late shows it, and is never made primary.
+/// A delayed standby has its replay delay set, is never synchronous and is never promoted.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_is_late() {
     let options = Options {

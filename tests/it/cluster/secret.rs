@@ -1,4 +1,4 @@
-//! The secret of the nodes is changed while clients write, and with it the passwords of the members.
+//! Tests rotation of the node secret, and with it the members' passwords, while clients write.
 
 use std::path::PathBuf;
 use std::time::Instant;
@@ -14,7 +14,8 @@ fn file(cluster: &Cluster, node: &Node) -> PathBuf {
     cluster.dir().join(format!("{}.secret", node.name))
 }
 
-/// What `hactl access` says of the change: nothing where there is none, else who waits.
+/// Returns the nodes that the rotation still waits for, or `None` if `hactl access` shows no
+/// rotation in progress.
 async fn change(cluster: &Cluster) -> Option<Vec<String>> {
     let answer = cluster.hactl(&["access", "-o", "json"]).await.json()?;
     let waits = answer["secret_waits_for"].as_array().cloned().unwrap_or_default();
@@ -22,12 +23,12 @@ async fn change(cluster: &Cluster) -> Option<Vec<String>> {
     changes.then(|| waits.iter().map(|node| node.as_str().unwrap().to_owned()).collect())
 }
 
-/// Whether the log of any node says so: the Raft leader may be another by now.
+/// Checks the daemon logs of all nodes for `text`, because the Raft leader may have changed.
 fn says(cluster: &Cluster, text: &str) -> bool {
     cluster.nodes.iter().any(|node| node.daemon_log().contains(text))
 }
 
-/// What a node is told that shows this secret.
+/// Calls `node` as a peer that presents `secret`, and returns the response.
 async fn stranger(node: &Node, secret: &str) -> Result<Vec<u8>, TransportError> {
     let secret = Secret::new(secret).unwrap();
     let seed = Seed { id: secret.id("test"), key: secret.authority_seed("test") };
@@ -58,7 +59,7 @@ async fn the_secret_is_changed_while_clients_write() {
         (answer["encryption"] == "required").then_some(())
     })
     .await;
-    // Another secret comes in only once all nodes can follow.
+    // A rotation can start only after all nodes support it.
     until("the first one is agreed on", HEAL, || async {
         says(&cluster, "the secret of the nodes is agreed on").then_some(())
     })

@@ -1,4 +1,5 @@
-//! Sessions are refused: those of clients, and those that a failover needs.
+//! Tests in which PostgreSQL refuses logins, either of clients or of the roles that a failover
+//! needs.
 
 use std::time::Instant;
 
@@ -6,14 +7,14 @@ use quorate_harness::{
     APP_USER, Cluster, Conn, HEAL, Mode, Node, Options, SUPERUSER_PASSWORD, until,
 };
 
-/// The superuser of the agent, which nothing keeps out.
+/// Connects as the agent's superuser, bypassing `session_preload_libraries`.
 async fn agent(node: &Node) -> Conn {
     let mut config = quorate_harness::superuser(node);
     config.user("quorate_agent").options("-c session_preload_libraries=");
     until("a session as the agent", HEAL, || async { Conn::open(&config).await.ok() }).await
 }
 
-/// A primary that lets no client in is no primary, as long as another member would.
+/// A primary that refuses all clients is replaced if another member would accept them.
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_that_are_refused_find_another_primary() {
     let cluster = Cluster::start("clients_that_are_refused", &Options::default()).await;
@@ -28,7 +29,7 @@ async fn clients_that_are_refused_find_another_primary() {
     let after = cluster.new_epoch(before.epoch()).await;
     assert_ne!(after.primary(), before.primary(), "another takes over");
     cluster.rows_flow(10).await;
-    // It follows, though it lets nobody in still.
+    // The old primary rejoins as a standby although it still refuses clients.
     let healed = cluster.healed().await;
     assert_eq!(healed.epoch(), after.epoch(), "and there it ends");
     let conn = agent(old).await;
@@ -37,7 +38,8 @@ async fn clients_that_are_refused_find_another_primary() {
     cluster.judge(writers, since).await;
 }
 
-/// What administrators do to make a server safe: the next crash is survived, with the way back.
+/// After an administrator locks down the roles, the cluster still survives a crash and the old
+/// primary rejoins.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_crash_after_logins_were_taken_away() {
     let cluster = Cluster::start("a_crash_after_logins", &Options::default()).await;

@@ -1,4 +1,4 @@
-//! The specification of a running cluster: changed, applied by the members, refused, rolled back.
+//! Tests of configuration changes on a running cluster: apply, validation and rollback.
 
 use std::time::Instant;
 
@@ -7,13 +7,14 @@ use serde_json::Value;
 
 /// Shortcuts for changing and reading the cluster configuration.
 trait SpecCommands {
-    /// Changes the specification, and expects it to be done.
+    /// Runs `hactl config` and asserts that it succeeds.
     async fn config(&self, arguments: &[&str]) -> Hactl;
     async fn spec(&self) -> Value;
-    /// A setting as every member runs with it. One that restarts right then is asked again.
+    /// Returns the current value of `setting` on each member. Retries members that are restarting.
     async fn running(&self, setting: &str) -> Vec<String>;
     async fn until_running(&self, setting: &str, wanted: &str);
-    /// What keeps each member from the specification in force, once this holds of it.
+    /// Waits until `holds` accepts the per-member status in `hactl config show`, and returns that
+    /// status.
     async fn until_members(&self, what: &str, holds: impl Fn(&[Value]) -> bool) -> Vec<Value>;
     async fn kinds(&self, kind: &str) -> Vec<Value>;
 }
@@ -72,8 +73,8 @@ fn pending(member: &Value) -> Vec<&str> {
     all.iter().filter_map(|p| p["name"].as_str()).collect()
 }
 
-/// Settings, rules and the way commits wait are changed while clients write; what is wrong is
-/// refused with the key, the value and what to do.
+/// Parameters, access rules and synchronous replication are changed while clients write. An invalid
+/// change is refused with the key, the value and a hint.
 #[tokio::test(flavor = "multi_thread")]
 async fn it_is_changed_while_clients_write() {
     let cluster = Cluster::start("it_is_changed", &Options::default()).await;
@@ -162,14 +163,15 @@ async fn it_is_changed_while_clients_write() {
     assert_eq!((verdict.refused, verdict.unknown), (0, 0), "no client noticed");
 }
 
-/// A document is applied as a whole, edited, and refused where somebody else was faster.
+/// A configuration file is applied as a whole. An edit is refused if a concurrent change was
+/// committed first.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_document_is_applied_for_the_revision_that_was_read() {
     let options = Options { prepared: false, ..Options::default() };
     let cluster = Cluster::start("a_document_is_applied", &options).await;
     let cluster = &cluster;
     let shown = cluster.config(&["show", "-o", "toml"]).await.stdout;
-    // The parameters are its last section.
+    // The parameters are the last section of the file.
     let path = cluster.dir().join("spec.toml");
     let file = path.to_str().expect("a path");
     std::fs::write(&path, format!("{}\nwork_mem = \"5MB\"\n", shown.trim_end())).expect("written");
@@ -198,8 +200,8 @@ async fn a_document_is_applied_for_the_revision_that_was_read() {
     cluster.until_running("work_mem", "6MB").await;
 }
 
-/// A setting that waits for a restart is shown with both values. Whatever the order of restarts is,
-/// no standby is left with less than its primary has.
+/// A setting that is pending a restart is shown with both values. In any restart order, no standby
+/// is left with a lower value than its primary.
 #[tokio::test(flavor = "multi_thread")]
 async fn more_connections_are_rolled_out_in_any_order() {
     let cluster = Cluster::start("more_connections", &Options::default()).await;
@@ -233,7 +235,7 @@ async fn more_connections_are_rolled_out_in_any_order() {
     cluster.healed().await;
     let done = cluster.switchover(&old.member).await;
     assert_eq!(done.code, 0, "{done:?}");
-    // The others have less than their primary: they are restarted by themselves.
+    // The standbys now have a lower value than the primary, so they are restarted automatically.
     cluster.until_running("max_connections", "150").await;
     cluster.healed().await;
     cluster.until_members("nothing waits", |all| all.iter().all(|m| pending(m).is_empty())).await;
@@ -258,7 +260,7 @@ async fn more_connections_are_rolled_out_in_any_order() {
     cluster.judge(writers, since).await;
 }
 
-/// What PostgreSQL does not start with is taken back, with the primary still running.
+/// A value that PostgreSQL cannot start with is rolled back while the primary keeps running.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_value_that_postgresql_refuses_is_rolled_back() {
     let cluster = Cluster::start("a_value_is_refused", &Options::default()).await;
@@ -329,8 +331,8 @@ async fn a_value_that_postgresql_refuses_is_rolled_back() {
     assert_eq!((verdict.refused, verdict.unknown), (0, 0), "no client noticed");
 }
 
-/// Roles, databases and extensions that have to exist are made, and nothing is dropped; what cannot
-/// be made is told; an extension waits until every member runs with its library.
+/// Declared roles, databases and extensions are created and never dropped. Failures are reported.
+/// An extension is created only after every member has loaded its library.
 #[tokio::test(flavor = "multi_thread")]
 async fn roles_databases_and_extensions_are_made() {
     let cluster = Cluster::start("roles_and_databases", &Options::default()).await;
@@ -425,8 +427,8 @@ extensions = ["hstore", "pg_stat_statements"]
     assert_eq!(conn.must("SELECT count(*) FROM pg_roles WHERE rolname = 'web'").await, "1");
 }
 
-/// Whoever changes settings is told what became of them, and can go on at once: in a script nothing
-/// has to be waited for.
+/// `hactl config set` returns only when the change has been applied or refused, so scripts need not
+/// poll.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_change_is_taken_or_refused_before_it_is_called_done() {
     let cluster = Cluster::start("a_change_is_taken", &Options::default()).await;

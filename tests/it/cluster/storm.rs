@@ -1,5 +1,5 @@
-//! A machine that is overloaded in every way has no failure: nobody may take its primary for lost, not even with early
-//! takeovers. `make storm` runs it.
+//! Overload test: CPU, disk and connection load must not trigger a failover, even with early
+//! failover enabled. Run it with `make storm`.
 
 use std::time::{Duration, Instant};
 

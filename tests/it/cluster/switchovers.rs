@@ -1,4 +1,4 @@
-//! The primary's role is handed over in order, or that is refused.
+//! Tests of switchovers and of the conditions under which they are refused.
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ async fn switch(cluster: &Cluster, target: &str) -> Hactl {
     cluster.hactl(&["switchover", "--to", target, "--yes", "-o", "json"]).await
 }
 
-/// pgbench against the primary of the moment, run after run, until it is dropped.
+/// Runs pgbench repeatedly against the current primary until dropped.
 struct Load(tokio::task::JoinHandle<()>);
 
 impl Load {
@@ -34,7 +34,7 @@ impl Load {
         assert!(made.success(), "pgbench -i: {made}");
         Load(tokio::spawn(async move {
             loop {
-                // Its clients give up when their server goes: another run begins.
+                // pgbench exits when its server stops, so start another run.
                 let _ = pgbench(&["-n", "-c", "8", "-j", "2", "-T", "600"]).status().await;
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
@@ -48,8 +48,8 @@ impl Drop for Load {
     }
 }
 
-/// There and back under load. The old primary follows without a rewind, nothing is lost, and every
-/// transaction of the load is there as a whole or not at all.
+/// Switches over and back under load. The old primary rejoins without a rewind, no commit is lost,
+/// and every pgbench transaction stays atomic.
 #[tokio::test(flavor = "multi_thread")]
 async fn there_and_back_under_load() {
     let cluster = Cluster::start("there_and_back_under_load", &Options::default()).await;
@@ -86,8 +86,9 @@ async fn there_and_back_under_load() {
     assert_eq!(conn.must(whole).await, "t", "a transaction of the load is there by half");
 }
 
-/// Whoever reads by a slot of its own goes on with the next primary, however soon that comes after the
-/// slot was made, or after the change before. Logical slots are copied from PostgreSQL 17 on.
+/// Replication slots of clients exist on the new primary, however soon a switchover follows their
+/// creation or the previous switchover. Logical slots are synchronized only on PostgreSQL 17 and
+/// later.
 #[tokio::test(flavor = "multi_thread")]
 async fn slots_of_clients_are_there_after_quick_changes() {
     let parameters = vec!["wal_level = \"logical\"".to_owned()];
@@ -111,7 +112,7 @@ async fn slots_of_clients_are_there_after_quick_changes() {
     })
     .await;
     eprintln!("{told}");
-    // PostgreSQL copies a slot whose consumer reads on.
+    // PostgreSQL synchronizes a slot only while its consumer advances it.
     let reads = async {
         loop {
             if let Some(node) = cluster.status().await.and_then(|s| s.primary())
@@ -207,8 +208,8 @@ async fn it_is_refused_or_ends_with_one_primary() {
     cluster.judge(writers, since).await;
 }
 
-/// A standby stands still during a switchover: another one, which must not hold it up, and the
-/// target, with which it must end in exactly one primary.
+/// A standby is frozen during a switchover. A frozen bystander must not block it. With a frozen
+/// target, there must be exactly one primary afterward.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_stands_still_meanwhile() {
     let cluster = Cluster::start("standby_stands_still", &Options::default()).await;
@@ -226,8 +227,8 @@ async fn a_standby_stands_still_meanwhile() {
         tree.freeze().await;
         let answer = switch(&cluster, &target.member).await;
         if target_frozen {
-            // Refused, failed, or done after the end of the freeze: all of them are right as long
-            // as one primary results.
+            // The switchover may be refused, fail, or complete after the freeze. Each is correct if
+            // exactly one primary results.
             assert_ne!(answer.code, 2, "{answer:?}");
             eprintln!("{}", answer.stderr.trim());
         } else {

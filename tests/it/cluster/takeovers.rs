@@ -1,4 +1,4 @@
-//! Things go wrong in the middle of a takeover, or stand in its way.
+//! Tests of failovers that are interrupted or obstructed by further faults.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use quorate_harness::{Cluster, HEAL, Mode, Node, Options, SOON, until};
 
-/// Waits, without losing a millisecond, until a daemon logs `words`, all in one line, and does
-/// `act` with its node. Returns the node's number; `None` where it did not come to that in time.
+/// Polls the daemon logs every millisecond until one line contains all of `words`, then calls `act`
+/// with that node. Returns the node's index, or `None` on timeout.
 pub(super) fn at_line(
     nodes: &[&Node],
     words: &[&str],
@@ -25,7 +25,7 @@ pub(super) fn at_line(
             }
             let text = std::fs::read(node.log()).unwrap_or_default();
             let fresh = text.get(*seen..).unwrap_or_default();
-            // Whole lines only: the rest is read with the next look.
+            // Consume whole lines only. The next poll reads the rest.
             let whole = fresh.iter().rposition(|b| *b == b'\n').map_or(0, |at| at + 1);
             *seen += whole;
             let fresh = String::from_utf8_lossy(&fresh[..whole]);
@@ -39,8 +39,8 @@ pub(super) fn at_line(
     None
 }
 
-/// The candidate dies on its way: when it has accepted, while it is promoted, and when it is to
-/// open. Its successor begins at the same position, and no two of them ever share a timeline.
+/// The candidate crashes after accepting the grant, during promotion, or just before it opens for
+/// writes. Its successor starts at the same LSN, and no two primaries share a timeline.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_candidate_dies_on_its_way() {
     let options =
@@ -77,7 +77,7 @@ async fn the_candidate_dies_on_its_way() {
             struck.wait_end(SOON).await;
             struck.start();
         }
-        // Its epoch may have been active for a moment or not; the next one is another.
+        // The candidate's epoch may or may not have become active. Either way, a later one follows.
         cluster.new_epoch(before.epoch() + 1).await;
         cluster.rows_flow(15).await;
         cluster.judge(writers, since).await;
@@ -85,7 +85,7 @@ async fn the_candidate_dies_on_its_way() {
     }
 }
 
-/// Epochs grow, and each has a timeline of its own number on every member.
+/// Asserts that epochs increase and that every member is on the timeline of the current epoch.
 async fn lineage_is_unique(cluster: &Cluster) {
     let status = cluster.healed().await;
     let lineage = status.0["clusters"][0]["lineage"].as_array().cloned().expect("a lineage");
@@ -104,7 +104,8 @@ async fn lineage_is_unique(cluster: &Cluster) {
     }
 }
 
-/// The Raft leader dies in the middle: when the epoch was closed, and when the next was granted.
+/// The Raft leader crashes during a failover: after closing the epoch, granting the next one, or
+/// recording the promotion.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_raft_leader_changes_meanwhile() {
     let cluster = Cluster::start("the_raft_leader_changes", &Options::default()).await;
@@ -133,7 +134,7 @@ async fn the_raft_leader_changes_meanwhile() {
     }
 }
 
-/// A crashed primary has WAL that nobody else has: it is turned back.
+/// A crashed primary with WAL that no standby has is rewound.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_diverged_primary_is_rewound() {
     let cluster = Cluster::start("a_diverged_primary_is_rewound", &Options::default()).await;
@@ -153,7 +154,7 @@ async fn a_diverged_primary_is_rewound() {
         receiver.freeze().await;
         receivers.push(receiver);
     }
-    // More than the sockets on the way can hold.
+    // Write more WAL than the socket buffers can hold.
     conn.must(
         "SET synchronous_commit = local; \
          INSERT INTO alone SELECT generate_series(1, 500000)",
@@ -178,7 +179,7 @@ async fn a_diverged_primary_is_rewound() {
     }
 }
 
-/// Queries on the standbys hold up replay, and would do so for ever.
+/// Failover succeeds although queries on the standbys would block replay indefinitely.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_query_on_the_candidate_holds_up_replay() {
     let parameters = vec![
@@ -217,19 +218,20 @@ async fn a_query_on_the_candidate_holds_up_replay() {
     primary.tree().postmaster().signal(libc::SIGKILL);
     cluster.new_epoch(before.epoch()).await;
     cluster.rows_flow(15).await;
-    // A reader on the standby that was not promoted may still hold up its replay; that is its right.
+    // A reader on the standby that was not promoted may legitimately still block its replay.
     drop(readers);
     cluster.judge(vec![writer], since).await;
 }
 
-/// The log of a quiet cluster ends where a segment ends, behind padding: that is a position too.
+/// The WAL of an idle cluster can end at a segment boundary, after padding. Failover must accept
+/// that LSN.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idle_primary_dies_after_a_switch_of_segments() {
     let cluster = Cluster::start("a_switch_of_segments", &Options::default()).await;
     let before = cluster.healed().await;
     let primary = cluster.primary().await;
     let conn = cluster.superuser(primary.index).await;
-    // What the server writes by itself now and then would begin the next segment.
+    // Checkpoint now, because a later background write would start the next segment.
     conn.must("CHECKPOINT").await;
     let end = conn.must("SELECT pg_switch_wal()").await;
     for standby in cluster.standbys().await {
@@ -248,8 +250,8 @@ async fn an_idle_primary_dies_after_a_switch_of_segments() {
     cluster.judge(vec![writer], since).await;
 }
 
-/// A crash that follows the primary must not walk through the cluster: past the bound, the crashed
-/// member itself is waited for.
+/// A crash that recurs on every primary must not spread through the cluster. After
+/// `crash_failovers_max` failovers, the control plane waits for the crashed member.
 #[tokio::test(flavor = "multi_thread")]
 async fn crashes_do_not_walk_through_the_cluster() {
     let options = Options { cluster: vec!["crash_failovers_max = 1".into()], ..Options::default() };
@@ -262,7 +264,7 @@ async fn crashes_do_not_walk_through_the_cluster() {
         let primary = cluster.primary().await;
         primary.tree().postmaster().signal(libc::SIGKILL);
         let after = cluster.new_epoch(before.epoch()).await;
-        // Within the bound any member may win, the crashed one included.
+        // Within the limit any member may be promoted, including the crashed one.
         if round > 0 {
             assert_eq!(after.primary(), before.primary(), "crash {round} stays where it is");
         }
@@ -270,8 +272,8 @@ async fn crashes_do_not_walk_through_the_cluster() {
     cluster.judge(vec![writer], since).await;
 }
 
-/// A busy server is fenced as a whole: not one of its processes outlives the lease, however it
-/// writes.
+/// Fencing kills every process of a busy server before the lease expires, whatever its
+/// `synchronous_commit`.
 #[tokio::test(flavor = "multi_thread")]
 async fn busy_backends_do_not_outlive_the_lease() {
     let cluster = Cluster::start("busy_backends", &Options::default()).await;
@@ -288,7 +290,7 @@ async fn busy_backends_do_not_outlive_the_lease() {
         let conn = cluster.superuser(primary.index).await;
         let stop = stop.clone();
         busy.push(tokio::spawn(async move {
-            // One of them does not even wait for standbys, as an orphan would not.
+            // One backend does not wait for standbys, like an orphaned backend.
             let level = if i == 0 { "local" } else { "on" };
             let sql = format!(
                 "SET synchronous_commit = {level}; \
@@ -303,8 +305,8 @@ async fn busy_backends_do_not_outlive_the_lease() {
     let tree = primary.tree();
     let all = tree.processes();
     let end = tree.watch_end();
-    // The postmaster's death leaves its busy children behind; the daemon's death leaves nobody who
-    // would see to them.
+    // Killing the postmaster orphans its busy backends. Killing the daemon leaves no agent to stop
+    // them.
     primary.daemon().signal(libc::SIGKILL);
     tree.postmaster().signal(libc::SIGKILL);
     primary.wait_end(SOON).await;

@@ -1,4 +1,4 @@
-//! A cluster of a released version is upgraded node by node, while clients write.
+//! Tests a rolling upgrade from a released version while clients write.
 
 use std::path::PathBuf;
 use std::time::Instant;
@@ -8,11 +8,11 @@ use quorate_harness::{Cluster, HEAL, Mode, Node, Options, restored, until, until
 
 use crate::released::is_first_release;
 
-/// Names the directory with the programs of the released version: `scripts/upgrade-test.sh` builds
-/// them.
+/// Environment variable that names the directory with the released binaries.
+/// `scripts/upgrade-test.sh` builds them.
 const RELEASED: &str = "QUORATE_RELEASED_BIN";
 
-/// Waits until the log of one of the nodes has this sentence.
+/// Waits until the daemon log of one of the nodes contains `sentence`.
 async fn logged(nodes: &[&Node], sentence: &str) {
     let found = || nodes.iter().any(|node| node.daemon_log().contains(sentence)).then_some(());
     until_seen(&format!("a log says {sentence:?}"), HEAL, found).await;
@@ -24,7 +24,7 @@ async fn a_cluster_is_upgraded_node_by_node() {
     let dir = std::env::var_os(RELEASED).unwrap_or_else(|| panic!("set {RELEASED}"));
     let dir = PathBuf::from(dir);
     let (released, is_first) = (dir.join("hanode"), is_first_release(&dir));
-    // However slow the machine is, a daemon is back before the lease of its member ends.
+    // Long enough that a daemon is back before its member's lease expires, even on a slow machine.
     let timing = vec!["ttl_ms = 60000".to_owned(), "suspect_ms = 50000".to_owned()];
     let mut options = Options { timing, ..Options::default() };
     let repository = restored::place();
@@ -61,7 +61,7 @@ async fn a_cluster_is_upgraded_node_by_node() {
         assert_eq!(after.epoch(), before.epoch(), "the same epoch goes on");
         assert!(init.is_alive(), "the same PostgreSQL goes on");
         cluster.rows_flow(10).await;
-        // Both versions hand over to each other, and both lead the control plane at some time.
+        // Each version switches over to the other, and each is the Raft leader at some point.
         let primary = after.primary().expect("a primary");
         let next = cluster.nodes.iter().find(|n| n.member != primary).expect("a standby");
         let answer = cluster.switchover(&next.member).await;
@@ -90,7 +90,8 @@ async fn a_cluster_is_upgraded_node_by_node() {
     })
     .await;
     if is_first {
-        // Old nodes were spoken with a moment ago: whoever may need plain connections is named.
+        // Old nodes were in contact a moment ago, so the refusal names the nodes that may still
+        // need unencrypted connections.
         let answer = cluster.hactl(&["access", "encryption", "required"]).await;
         assert!(answer.stderr.contains("rule: access.nodes-encrypt"), "{answer:?}");
     }

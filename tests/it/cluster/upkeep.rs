@@ -1,11 +1,12 @@
-//! What a running cluster looks after by itself: slots, settings, commits that are weakened.
+//! Tests of automatic maintenance: replication slots, changed settings and weakened commit
+//! durability.
 
 use std::fs;
 use std::time::Instant;
 
 use quorate_harness::{Cluster, HEAL, Mode, Options, SOON, until};
 
-/// Waits until the history has a notice of this kind whose text has `part`.
+/// Waits for a history notice that contains both `code` and `part`.
 async fn noticed(cluster: &Cluster, code: &str, part: &str) {
     until(&format!("a notice of {code} with {part:?}"), HEAL, || async {
         let events = cluster.history().await;
@@ -18,8 +19,8 @@ async fn noticed(cluster: &Cluster, code: &str, part: &str) {
     .await;
 }
 
-/// Waits until the leader's status has an alarm of this kind that has `part`; or, without `part`,
-/// until it has none of this kind.
+/// Waits until the leader's status has an alarm `code` that contains `part`. If `part` is `None`,
+/// waits until it has no such alarm.
 async fn alarm(cluster: &Cluster, code: &str, part: Option<&str>) {
     until(&format!("the alarm {code} about {part:?}"), HEAL, || async {
         let status = cluster.leaders_status().await;
@@ -35,7 +36,7 @@ async fn alarm(cluster: &Cluster, code: &str, part: Option<&str>) {
     .await;
 }
 
-/// Nothing of what an operator does past the control plane is an outage, a loss, or overlooked.
+/// Manual changes that bypass the control plane are detected and cause no outage or data loss.
 #[tokio::test(flavor = "multi_thread")]
 async fn hands_are_noticed_and_put_right() {
     let cluster = Cluster::start("hands_are_noticed", &Options::default()).await;
@@ -50,7 +51,7 @@ async fn hands_are_noticed_and_put_right() {
     let standby = standbys[0];
     let conn = cluster.superuser(standby.index).await;
     let name = format!("quorate_{}", primary.member);
-    // Once its agent has seen it there.
+    // Wait until the agent has observed the slot.
     let look = format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{name}'");
     until("the slot is there", HEAL, || async { (conn.must(&look).await == "1").then_some(()) })
         .await;
@@ -65,7 +66,7 @@ async fn hands_are_noticed_and_put_right() {
     noticed(&cluster, "slot", &primary.member).await;
 
     eprintln!("-- who confirms commits is changed");
-    // All nodes are new, so that members are soon known by private names.
+    // All nodes run the current version, so standbys soon get private names.
     let names = until("private names", HEAL, || async {
         let names = on_primary.must("SHOW synchronous_standby_names").await;
         names.contains('.').then_some(names)
@@ -92,7 +93,7 @@ async fn hands_are_noticed_and_put_right() {
     let files = [primary, standby].map(|node| {
         let hba = node.data_dir().join("pg_hba.conf");
         let good = fs::read_to_string(&hba).expect("the rules");
-        // Rules under which no standby would get in again.
+        // These rules would lock out every standby.
         fs::write(&hba, "local all all scram-sha-256\n").expect("written");
         (node, hba, good)
     });
@@ -117,7 +118,8 @@ async fn hands_are_noticed_and_put_right() {
     cluster.judge(writers, since).await;
 }
 
-/// A member that is away holds neither dead rows nor, for long, WAL; and it comes back by itself.
+/// The slot of a member that is down stops holding back vacuum and, later, retaining WAL. The
+/// member still rejoins automatically.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_is_away_for_long() {
     let options = Options {
@@ -156,7 +158,7 @@ async fn a_member_is_away_for_long() {
     })
     .await;
     noticed(&cluster, "dropped", &away.member).await;
-    // The WAL that it needs goes.
+    // Recycle the WAL that the member needs.
     for _ in 0..3 {
         cluster.rows_flow(5).await;
         conn.must("SELECT pg_switch_wal()").await;

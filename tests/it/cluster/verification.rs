@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_harness::{Cluster, HEAL, Options, restored, until};
 
-/// The objects of one kind in a repository, in the order of their names.
+/// Lists the objects of one kind in a repository, sorted by name.
 fn objects(dir: &Path, kind: &str) -> Vec<PathBuf> {
     let paths = std::fs::read_dir(dir).expect("a directory").flatten().map(|entry| entry.path());
     let below = |path: PathBuf| if path.is_dir() { objects(&path, kind) } else { vec![path] };
@@ -82,7 +82,7 @@ async fn damage_is_found_repaired_and_restored_around() {
     write(6).await;
     cluster.nodes[0].kill_everything().await;
     let mut wal = objects(&north, "wal");
-    // An upload that the kill interrupted is no object.
+    // Ignore partial uploads that the kill interrupted.
     wal.retain(|path| !before.contains(path) && !path.to_string_lossy().contains('#'));
     let in_south = |path: &Path| south.join(path.strip_prefix(&north).expect("below it"));
     for object in [&wal[0], &wal[wal.len() - 1]] {

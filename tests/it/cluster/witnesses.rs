@@ -35,7 +35,7 @@ async fn a_failover_waits_when_acknowledged_wal_is_unreadable() {
     conn.must(&format!("INSERT INTO t VALUES (repeat('{MARKER}', 3))")).await;
     conn.must("INSERT INTO t SELECT 'x' FROM generate_series(1, 49)").await;
 
-    // With two of three nodes down, the next leader has never heard any of these LSNs.
+    // With two of three nodes down, the next leader has received no report of these LSNs.
     primary.kill_everything().await;
     damaged.kill_everything().await;
     assert!(damage_wal(damaged, MARKER));
@@ -72,7 +72,8 @@ async fn a_failover_waits_when_acknowledged_wal_is_unreadable() {
     .await;
 }
 
-/// Starts PostgreSQL on a copied data directory, as somebody would for a test. The cluster kills it when it is dropped.
+/// Starts PostgreSQL on a copied data directory, as an operator might for a test. Dropping the
+/// cluster kills it.
 #[allow(clippy::zombie_processes)]
 async fn start_copy(data: &Path) -> Conn {
     postgres_on_copy(data).spawn().expect("postgres");
@@ -138,7 +139,7 @@ async fn a_failover_waits_when_a_member_was_reverted() {
     reverted.start();
     cluster.healed().await;
     conn.must("INSERT INTO t SELECT 'x' FROM generate_series(1, 50)").await;
-    // An orderly stop and start makes the member report its LSN before the revert.
+    // A clean stop and start makes the member report its LSN before the revert.
     reverted.stop().await;
     reverted.start();
     cluster.healed().await;

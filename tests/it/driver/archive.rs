@@ -1,12 +1,12 @@
-//! What a new primary hands to the operator's archive.
+//! Tests of the files that a new primary queues for `archive_command`.
 
 use quorate_agent::driver::{Database, StartMode};
 use quorate_types::Epoch;
 
 use super::harness::*;
 
-/// A recovery looks for the newest timeline from one number to the next: an archive that had the new
-/// one first would be restored without it.
+/// Recovery finds the newest timeline by probing consecutive IDs. If the archive received the new
+/// history file before those of the skipped IDs, a restore would miss the new timeline.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn histories_of_unused_epochs_are_handed_over_before_a_promotion() {
     let site = Site::new();

@@ -1,5 +1,5 @@
-//! Why a server does not start: only what is proven against the data gives it up, and what the
-//! server said is told.
+//! Tests the diagnosis of failed starts: data is discarded only if it is proven to be the cause,
+//! and the server's error is reported.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -15,7 +15,7 @@ fn append(path: &Path, text: &str) {
     std::fs::write(path, old + text).unwrap();
 }
 
-/// Starts a server that ends before it answers; returns what it said.
+/// Starts a server that exits before it accepts connections, and returns its fatal error.
 async fn dies(member: &Member, promise: u64) -> Option<String> {
     member.begin(StartMode::Sealed { promise: Epoch(promise) }).await;
     let mut tree = member.db.tree();
@@ -24,7 +24,8 @@ async fn dies(member: &Member, promise: u64) -> Option<String> {
     member.db.last_words().await.unwrap()
 }
 
-/// Neither a certificate that is missing, nor words in a form or a place that nobody reads.
+/// A missing certificate is not blamed on the data, and its error is found whatever the log
+/// destination or level.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_is_given_up_for_its_own_faults_only() {
     let site = Site::new();
@@ -61,7 +62,8 @@ async fn data_is_given_up_for_its_own_faults_only() {
     assert!(words.contains("pg_replslot/broken/state"), "{words}");
     assert!(a.db.data_to_blame().await.unwrap(), "{words}");
     assert!(a.db.data_to_blame().await.unwrap(), "nothing was copied yet");
-    // A copy that ends the same way shows that the data was not why, also to the next agent.
+    // A fresh copy that fails the same way proves that the data was not the cause, even after an
+    // agent restart.
     let copy = pgdata.with_extension("copy");
     let done = std::process::Command::new("cp").arg("-a").args([&pgdata, &copy]).status().unwrap();
     assert!(done.success());
@@ -73,7 +75,7 @@ async fn data_is_given_up_for_its_own_faults_only() {
     assert!(!a.db.data_to_blame().await.unwrap());
 }
 
-/// A tablespace's directory is missing here: replay ends each time, and PostgreSQL knows the way.
+/// Replay fails because a tablespace directory is missing. The report includes PostgreSQL's hint.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_ends_replay_is_told_with_the_way_out() {
     let site = Site::new();
@@ -87,7 +89,7 @@ async fn what_ends_replay_is_told_with_the_way_out() {
     let place = tempfile::tempdir().unwrap();
     let space = place.path().join("space");
     std::fs::create_dir(&space).unwrap();
-    // The user of the data directory has to get there.
+    // The owner of the data directory needs access.
     let owner = std::fs::metadata(&a.settings.layout.pgdata).unwrap();
     for dir in [place.path(), &space] {
         std::os::unix::fs::chown(dir, Some(owner.uid()), Some(owner.gid())).unwrap();
@@ -103,12 +105,12 @@ async fn what_ends_replay_is_told_with_the_way_out() {
     let words = b.db.last_words().await.unwrap().unwrap();
     assert!(words.contains("does not exist") && words.contains("HINT:"), "{words}");
     assert!(!b.db.data_to_blame().await.unwrap());
-    // With the directory it goes on.
+    // With the directory back, replay can continue.
     std::fs::rename(place.path().join("gone"), &space).unwrap();
 }
 
-/// A start that waits for what never comes is told, with the last that PostgreSQL said; one that works
-/// is not, however long it takes.
+/// A stuck start is reported with PostgreSQL's last log line. A start that makes progress is not,
+/// however long it takes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_start_that_does_not_get_on_is_told() {
     let site = Site::new();
@@ -116,7 +118,7 @@ async fn a_start_that_does_not_get_on_is_told() {
     a.db.stop().await.unwrap();
     a.prove().await;
     assert_eq!(a.db.survey().await.unwrap().stuck_start, None);
-    // PostgreSQL reads it at each start. Nobody ever writes into this one.
+    // PostgreSQL reads this file at every start. A FIFO without a writer blocks it forever.
     let file = a.settings.layout.pgdata.join("pg_logical/replorigin_checkpoint");
     let owner = std::fs::metadata(&file).unwrap();
     let whole = file.with_extension("whole");
@@ -138,8 +140,8 @@ async fn a_start_that_does_not_get_on_is_told() {
     a.kill_and_prove().await;
 }
 
-/// What `ALTER SYSTEM` has set on one member is told, and a server that does not start with it is
-/// started without.
+/// Settings made with `ALTER SYSTEM` on one member raise an alarm. If the server cannot start with
+/// them, it is started without them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leftovers_of_alter_system_are_told_and_survived() {
     let site = Site::new();
@@ -173,7 +175,7 @@ async fn leftovers_of_alter_system_are_told_and_survived() {
     assert!(kept.contains("work_mem") && kept.contains("nope"), "{kept}");
     a.kill_and_prove().await;
 
-    // Where it dies without them as well they come back: they were not why.
+    // If the server also fails without the settings, they were not the cause and are restored.
     let auto = a.settings.layout.pgdata.join("postgresql.auto.conf");
     append(&auto, "work_mem = '5MB'\n");
     let base = a.settings.layout.pgdata.join("postgresql.base.conf");
@@ -191,7 +193,7 @@ async fn leftovers_of_alter_system_are_told_and_survived() {
     a.kill_and_prove().await;
 }
 
-/// From 17 on `ALTER SYSTEM` can be switched off, for us as well.
+/// On PostgreSQL 17 and later `ALTER SYSTEM` can be disabled, which affects the agent too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_ours_is_taken_back_where_alter_system_is_off() {
     let site = Site::new();
@@ -222,7 +224,7 @@ async fn what_is_ours_is_taken_back_where_alter_system_is_off() {
     a.kill_and_prove().await;
 }
 
-/// Whoever is killed says nothing more: what stands in the log from before is not why.
+/// A killed server logs nothing, so an older log entry must not be reported as the cause.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_was_killed_has_no_last_words() {
     let site = Site::new();

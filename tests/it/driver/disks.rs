@@ -1,5 +1,5 @@
-//! Data behind links, on disks of its own, and in mount points; files of one machine; a source that
-//! goes away.
+//! Tests of data directories behind symlinks, on separate disks and at mount points, of
+//! host-specific files, and of a rewind source that disappears.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown, symlink};
@@ -19,7 +19,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::harness::*;
 
-/// Moves a directory of PostgreSQL's to another place, as an operator does, and leaves a link.
+/// Moves a PostgreSQL directory and leaves a symlink in its place, as an operator would.
 fn move_behind_link(from: &Path, to: &Path) {
     fs::create_dir_all(to.parent().unwrap()).unwrap();
     let copied = Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap();
@@ -28,7 +28,7 @@ fn move_behind_link(from: &Path, to: &Path) {
     symlink(to, from).unwrap();
 }
 
-/// A directory that belongs to whom `like` belongs to.
+/// Creates `dir` with the same owner as `like`.
 fn make_like(like: &Path, dir: &Path) {
     fs::create_dir_all(dir).unwrap();
     let meta = fs::metadata(like).unwrap();
@@ -55,7 +55,7 @@ async fn a_copy_stays_on_the_disks_where_the_data_is() {
     session.query("CREATE TABLE public.far (n int) TABLESPACE one").await.unwrap();
     session.query("INSERT INTO public.far VALUES (1)").await.unwrap();
 
-    // The data directory is a link to a disk of its own, and its WAL moves to another one.
+    // The data directory is a symlink to its own disk. Its WAL is later moved to another disk.
     let mut settings = site.settings("b");
     settings.aside_count_max = 1;
     let named = settings.layout.pgdata.clone();
@@ -86,7 +86,8 @@ async fn a_copy_stays_on_the_disks_where_the_data_is() {
     };
     let (old_space, device) = (space(&real), fs::metadata(&wal).unwrap().dev());
 
-    // Each copy has its own directories there, and the old ones go with the old data.
+    // Each clone gets its own directories on those disks. The old ones are removed with the old
+    // data.
     fs::write(a.settings.layout.pgdata.join("server.key"), "of a").unwrap();
     for round in 0..2 {
         let room = b.db.space_for_copy(&duty).await.unwrap();
@@ -129,8 +130,8 @@ async fn the_data_directory_is_a_mount_point() {
     assert!(mount.join("pgdata/PG_VERSION").exists());
     stop(&b).await;
 
-    // Somebody else's installation has its data in the mount point itself: it runs there, and what
-    // replaces it gets a directory of its own.
+    // An existing installation has its data directly in the mount point. It runs there, and its
+    // replacement gets a subdirectory.
     let meta = fs::metadata(mount.join("pgdata")).unwrap();
     for entry in fs::read_dir(mount.join("pgdata")).unwrap() {
         let entry = entry.unwrap();
@@ -154,8 +155,8 @@ async fn the_data_directory_is_a_mount_point() {
     stop(&b).await;
 }
 
-/// A volume is mounted after the start of hanode: the data directory is a link on it. Later that of the
-/// WAL is not there.
+/// A volume is mounted after `hanode` starts, and the data directory is a symlink to it. Later the
+/// WAL volume is missing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_comes_late_is_followed() {
     let site = Site::new();
@@ -185,7 +186,8 @@ async fn what_comes_late_is_followed() {
     assert_eq!(missing(&record, &parts), parts.first(), "what PostgreSQL makes anew is no WAL");
 }
 
-/// Leads so many connections to `address`, and refuses all others, or leaves them without an answer.
+/// Forwards the first `connections` connections to `address`. Later ones are refused or left
+/// hanging.
 async fn relay(address: String, connections: usize, refuses: bool) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let own = listener.local_addr().unwrap().to_string();
@@ -205,8 +207,8 @@ async fn relay(address: String, connections: usize, refuses: bool) -> String {
     own
 }
 
-/// The source of a rewind is there when it is asked, and gone when `pg_rewind` connects: nothing was
-/// changed, so the data is not given up for that.
+/// The rewind source passes the check but is gone when `pg_rewind` connects. The data is unchanged,
+/// so it is not discarded.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rewind_outlives_its_source() {
     let site = Site::new();
@@ -216,7 +218,7 @@ async fn a_rewind_outlives_its_source() {
     b.copy(&duty).await;
     b.streams(2).await;
     let id = b.db.load_record().await.unwrap().unwrap().system_id.unwrap();
-    // A rewind needs WAL back to the last checkpoint that both have, and nothing is kept here.
+    // A rewind needs WAL back to the last common checkpoint, and this setup retains none.
     a.session().checkpoint(LONG).await.unwrap();
     a.session().query("INSERT INTO public.t VALUES (1)").await.unwrap();
     let end = a.session().primary_status().await.unwrap().flush.unwrap();
@@ -240,14 +242,14 @@ async fn a_rewind_outlives_its_source() {
     );
     assert_eq!(b.db.inspect().await.unwrap(), present);
 
-    // It hangs, and is given up meanwhile.
+    // The source hangs, and the rewind is canceled.
     let silent = FollowDuty { address: relay(a.address(), 1, false).await, ..duty.clone() };
     let spec = spec();
     let begun = tokio::time::timeout(Duration::from_secs(3), b.db.rewind(&silent, &spec)).await;
     assert!(begun.is_err(), "{begun:?}");
     assert_eq!(b.db.inspect().await.unwrap(), present);
 
-    // The disk of its WAL is full, and nobody could make room there: the WAL leaves it.
+    // The WAL disk is full and no space can be freed, so the WAL is moved off it.
     let wal = b.settings.layout.wal_dir();
     let place = wal.parent().unwrap().parent().unwrap().parent().unwrap().join("waldisk");
     let disk = SmallDisk::mount(&place, 300);
@@ -264,8 +266,8 @@ async fn a_rewind_outlives_its_source() {
     b.streams(2).await;
 }
 
-/// The agent marks the data as being replaced before it has it rewound: whose it was is known all the
-/// same.
+/// The agent marks the data as being replaced before the rewind. The driver must still remember
+/// that it was foreign.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn foreign_data_is_known_when_it_is_rewound() {
     let site = Site::new();
@@ -295,7 +297,7 @@ async fn foreign_data_is_known_when_it_is_rewound() {
     );
 }
 
-/// What PostgreSQL has in shared memory goes with it, also where nobody starts it there again.
+/// The shared memory of a killed server is removed even if the server is never restarted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_server_leaves_no_shared_memory() {
     let site = Site::new();

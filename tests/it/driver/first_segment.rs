@@ -1,4 +1,5 @@
-//! A standby that ends, or is sealed, while it gets the first segment of a new timeline.
+//! Tests of a standby that crashes or is sealed while it receives the first WAL segment of a new
+//! timeline.
 
 use std::os::unix::fs::{FileExt, MetadataExt, chown};
 
@@ -11,7 +12,8 @@ use super::harness::*;
 const SEGMENT: u64 = 16 << 20;
 const ROWS: u64 = 20_001;
 
-/// A standby that has confirmed all rows, and one that has few of them. Both are sealed.
+/// Returns a sealed standby that has all rows, a sealed standby that has few of them, and the
+/// position of the first.
 async fn sealed_standby(site: &Site) -> (Member, Member, Position) {
     let (a, _, lineage) = first_primary(site).await;
     let (b, c) = (site.member("b").await, site.member("c").await);
@@ -28,7 +30,8 @@ async fn sealed_standby(site: &Site) -> (Member, Member, Position) {
     (b, c, at)
 }
 
-/// Leaves what its walreceiver has written after the first message of timeline 3, which begins at `at`.
+/// Creates the files that the walreceiver would have written after the first message of timeline 3,
+/// which starts at `at`.
 fn begin_next_timeline(standby: &Member, at: &Position) {
     let wal = standby.settings.layout.wal_dir();
     let segment = |n| wal.join(Segment::of(Timeline(n), at.lsn, SEGMENT).file_name(SEGMENT));

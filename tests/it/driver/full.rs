@@ -1,4 +1,4 @@
-//! A member whose disk is full: what is written all the same, and copies that do not fit.
+//! Tests of a member with a full disk: writes that must still succeed, and clones that do not fit.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ async fn a_full_disk_is_survived() {
     let mut settings = site.settings("b");
     settings.aside_count_max = 2;
     let layout = settings.layout.clone();
-    // Everything of the member is on it.
+    // All of the member's files are on this disk.
     let place = layout.pgdata.parent().unwrap().parent().unwrap().to_owned();
     let Some(disk) = SmallDisk::mount(&place, 300) else {
         quorate_testkit::skip!("cannot mount a file system");
@@ -32,8 +32,8 @@ async fn a_full_disk_is_survived() {
     assert_eq!(disks.data.unwrap().total_bytes, 300 << 20);
     assert_eq!((disks.wal, aside.len()), (None, 0));
 
-    // Too little room is told before anything is touched, and a copy that is begun all the same
-    // leaves nothing.
+    // Lack of space is reported before anything is changed, and a clone that is started anyway
+    // leaves nothing behind.
     disk.fill_to(20 << 20);
     assert_eq!(level(&b).await, Level::Critical);
     let room = b.db.space_for_copy(&duty).await.unwrap();
@@ -46,7 +46,8 @@ async fn a_full_disk_is_survived() {
     assert!(!layout.new_dir().exists(), "nothing of it is left");
     assert!(disk.free() + (1 << 20) > free, "its room is free again: {} of {free}", disk.free());
 
-    // What is kept aside goes, the oldest first, as far as the bounds would have it anyway.
+    // Directories kept aside are removed oldest first, but only those that the limits would remove
+    // anyway.
     disk.empty();
     for (stamp, mib) in [("20200101T000000Z", 50), ("20210101T000000Z", 100)] {
         let kept = format!("{}.aside-{stamp}-diverged", layout.pgdata.display());
@@ -70,7 +71,8 @@ async fn a_full_disk_is_survived() {
     b.copy(&duty).await;
     b.streams(2).await;
 
-    // Record and seal need no room once they were written with some.
+    // Saving the record and sealing need no free space once the record has been written with space
+    // available.
     let mut record = b.db.load_record().await.unwrap().unwrap();
     b.db.save_record(&record).await.unwrap();
     assert!(level(&b).await > Level::Critical, "a reserve is kept where there is room for it");
@@ -86,7 +88,7 @@ async fn a_full_disk_is_survived() {
     assert_eq!(position.wal_epoch, Epoch(2));
     assert_eq!(level(&b).await, Level::Critical);
 
-    // PostgreSQL says it itself.
+    // PostgreSQL's own out-of-space error is detected in the server log.
     assert!(!b.db.said_no_space().await.unwrap());
     let mut log = std::fs::read_dir(&layout.log_dir).unwrap().map(|e| e.unwrap().path());
     let log = log.find(|p| p.extension().is_some_and(|e| e == "log")).unwrap();

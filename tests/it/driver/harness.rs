@@ -1,4 +1,4 @@
-//! What the tests of the driver share: a site with two members, waiting, cleaning up.
+//! Shared harness of the driver tests: test environment, members, waiting and cleanup.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -23,10 +23,10 @@ use quorate_postgres::sql::Session;
 use quorate_types::{Epoch, GuardId, MemberName, SystemId};
 use tempfile::TempDir;
 
-/// Longest time that anything here may take. Nothing waits for as long unless it is broken.
+/// Timeout for every wait. It is reached only if something is broken.
 pub const LONG: Duration = Duration::from_secs(60);
 
-/// Waits until `ready` gives a value; fails after [`LONG`].
+/// Polls `ready` until it returns a value. Panics after [`LONG`].
 pub async fn eventually<T, F: Future<Output = Option<T>>>(
     what: &str,
     mut ready: impl FnMut() -> F,
@@ -45,7 +45,7 @@ pub async fn eventually<T, F: Future<Output = Option<T>>>(
     }
 }
 
-/// Repeats what says "not ready" or "not in time": these are to be asked again.
+/// Retries `step` while it reports "not ready" or a timeout. Panics on any other error.
 pub async fn settled<T, F: Future<Output = Result<T, Error>>>(
     what: &str,
     mut step: impl FnMut() -> F,
@@ -79,7 +79,7 @@ pub fn spec() -> ClusterSpec {
             ("max_connections", "20"),
             ("min_wal_size", "32MB"),
             ("max_wal_size", "64MB"),
-            // What no slot keeps goes with the next checkpoint.
+            // WAL that no slot retains is removed at the next checkpoint.
             ("wal_keep_size", "0"),
         ]
         .map(parameter)
@@ -101,7 +101,7 @@ pub fn sync(epoch: u64, members: &[&str]) -> SyncConfig {
     }
 }
 
-/// The directory of a test. What its guards run is killed when it is dropped.
+/// Temporary directory of a test. Dropping it kills the processes of its guards.
 pub struct Site {
     root: TempDir,
     guard_dirs: std::sync::Mutex<Vec<PathBuf>>,
@@ -117,7 +117,7 @@ impl Site {
         Self { root, guard_dirs: Default::default() }
     }
 
-    /// The settings of member `name`, from a configuration as an operator writes it.
+    /// Builds the settings of member `name` from a TOML configuration.
     pub fn settings(&self, name: &str) -> Settings {
         let port = free_port();
         let text = format!(
@@ -192,7 +192,7 @@ impl Drop for Site {
     }
 }
 
-/// One member, with the driver that a test drives.
+/// A member and its driver under test.
 pub struct Member {
     pub name: MemberName,
     pub settings: Settings,
@@ -215,7 +215,7 @@ impl Member {
         record
     }
 
-    /// What another member has to do to follow this one.
+    /// Returns the duty with which another member follows this one.
     pub fn duty(&self, epoch: u64, lineage: &Lineage) -> FollowDuty {
         FollowDuty {
             epoch: Epoch(epoch),
@@ -235,8 +235,7 @@ impl Member {
         }
     }
 
-    /// A session of a superuser, by whichever way.
-    /// The major version of PostgreSQL.
+    /// Returns the major version of PostgreSQL.
     pub fn major(&self) -> u32 {
         self.db.version().split('.').next().unwrap().parse().unwrap()
     }
@@ -258,7 +257,7 @@ impl Member {
         guard
     }
 
-    /// The same for a server that may end at once.
+    /// Starts the server without asserting that it keeps running.
     pub async fn begin(&self, mode: StartMode) -> GuardId {
         self.db.start(&mode, &spec()).await.unwrap_or_else(|e| panic!("{e}")).guard
     }
@@ -272,12 +271,12 @@ impl Member {
         settled("seal", || self.db.seal(Epoch(promise), &spec)).await
     }
 
-    /// Arms the guard far ahead: leases are not what these tests are about.
+    /// Arms the guard with a distant deadline, because these tests are not about leases.
     pub async fn arm(&self, guard: &GuardId) {
         self.db.arm(guard, boot_now().plus(Duration::from_secs(600))).await.unwrap();
     }
 
-    /// From sealed to open for writes.
+    /// Promotes a sealed member and opens it for writes.
     pub async fn lead(&self, guard: &GuardId, epoch: u64, config: &SyncConfig) -> Lineage {
         self.arm(guard).await;
         let (epoch, spec) = (Epoch(epoch), spec());
@@ -309,7 +308,7 @@ impl Member {
         self.streams(duty.epoch.0).await;
     }
 
-    /// Copies the data of the primary of `duty`, and starts.
+    /// Clones the primary of `duty` and starts as its standby.
     pub async fn copy(&self, duty: &FollowDuty) -> GuardId {
         let progress = Arc::new(|_, _| {});
         let id =
@@ -334,12 +333,12 @@ impl Member {
     }
 }
 
-/// A member with new data that leads epoch 2, asynchronously.
+/// Creates a member with new data that is the asynchronous primary of epoch 2.
 pub async fn first_primary(site: &Site) -> (Member, GuardId, Lineage) {
     begin(site.member("a").await).await
 }
 
-/// The same with a member that was not begun yet.
+/// Initializes `a` and makes it the asynchronous primary of epoch 2.
 pub async fn begin(a: Member) -> (Member, GuardId, Lineage) {
     let id = a.db.initialise(&spec()).await.unwrap_or_else(|e| panic!("{e}"));
     a.db.save_record(&a.record(id)).await.unwrap();
@@ -356,13 +355,13 @@ pub async fn begin(a: Member) -> (Member, GuardId, Lineage) {
     (a, guard, lineage)
 }
 
-/// What is asked of the upkeep, with these other members, who were heard of just now.
+/// Returns a maintenance duty in which all of `others` have just reported.
 pub fn upkeep_duty(others: &[&str]) -> UpkeepDuty {
     upkeep_duty_for(&others.iter().map(|name| (*name, true, 0)).collect::<Vec<_>>())
 }
 
-/// The same with members by name, whether they were heard of, and for how long they are silent, in
-/// seconds.
+/// Returns a maintenance duty. Each of `others` is a member's name, whether it has reported, and
+/// the seconds since its last report.
 pub fn upkeep_duty_for(others: &[(&str, bool, u64)]) -> UpkeepDuty {
     let other = |(name, heard, silent): &(&str, bool, u64)| Other {
         member: member(name),
@@ -382,7 +381,7 @@ pub fn upkeep_duty_for(others: &[(&str, bool, u64)]) -> UpkeepDuty {
     }
 }
 
-/// A switchover that goes on being asked for.
+/// Returns a callback that always reports the switchover as still requested.
 pub fn still_asked() -> quorate_agent::driver::Asked {
     std::sync::Arc::new(|| true)
 }

@@ -1,4 +1,4 @@
-//! Work that is left midway, as by an agent that has something else to do first.
+//! Tests of driver calls that are canceled midway, as when the agent has more urgent work.
 
 use std::future::{Future, poll_fn};
 use std::task::Poll;
@@ -8,7 +8,7 @@ use quorate_types::Epoch;
 
 use super::harness::*;
 
-/// Has `work` go on until `there` is true, and drops it there.
+/// Polls `work` until the condition holds, then drops it.
 async fn leave_once<T>(work: impl Future<Output = T>, mut there: impl FnMut() -> bool) {
     let mut work = Box::pin(work);
     let left = poll_fn(|context| match there() {
@@ -18,8 +18,8 @@ async fn leave_once<T>(work: impl Future<Output = T>, mut there: impl FnMut() ->
     assert!(left.await, "it ended before it could be left");
 }
 
-/// A barrier that is left between the reload and the end of the walsenders of before does not count
-/// as one; and writes are not opened past it.
+/// A barrier that is canceled between the reload and the termination of the old walsenders does not
+/// count, and writes stay closed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_barrier_that_was_left_begins_walsenders_anew() {
     let site = Site::new();
@@ -49,7 +49,7 @@ async fn a_barrier_that_was_left_begins_walsenders_anew() {
     session.reload().await.unwrap();
     in_force("").await;
 
-    // No new session can be had until this one lets go.
+    // This lock blocks new sessions until it is released.
     session.query("BEGIN").await.unwrap();
     session.query("LOCK TABLE pg_authid IN ACCESS EXCLUSIVE MODE").await.unwrap();
     {
@@ -75,7 +75,7 @@ async fn a_barrier_that_was_left_begins_walsenders_anew() {
     assert_ne!(eventually("b streams again", walsender).await, before);
     settled("open", || a.db.open_writes(Epoch(2), &config, &spec)).await;
 
-    // Writes are not opened past a change either.
+    // Writes cannot be opened after the setting was changed, either.
     session.query(&format!("ALTER SYSTEM SET {names} = ''")).await.unwrap();
     session.reload().await.unwrap();
     in_force("").await;
@@ -86,8 +86,8 @@ async fn a_barrier_that_was_left_begins_walsenders_anew() {
     assert_ne!(walsender().await, before);
 }
 
-/// Settings that were written, and not reloaded since the upkeep was left, are reloaded by the next
-/// one; and none says before that it runs with them.
+/// If maintenance is canceled between writing the settings and reloading them, the next run reloads
+/// them. The revision is not reported as applied before that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn settings_that_were_written_are_reloaded() {
     let site = Site::new();

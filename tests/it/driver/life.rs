@@ -1,4 +1,4 @@
-//! The life of two members: birth, copy, switchover, crash, rewind.
+//! Tests the lifecycle of two members: initialization, clone, switchover, crash and rewind.
 
 use quorate_agent::driver::{Database, Emptiness, Rewound, RunRole, RunState, Seen};
 use quorate_domain::health::{Activity, Answer, Question};
@@ -7,7 +7,7 @@ use quorate_types::Epoch;
 
 use super::harness::*;
 
-/// Every question has its answer, and whoever gave it can be seen.
+/// Asserts that every health probe succeeds and that the processes involved are visible.
 async fn works(member: &Member) {
     for question in Question::ALL {
         let answer = member.db.ask(question, LONG).await;
@@ -28,7 +28,7 @@ async fn two_members_live_through_everything() {
     let spec = spec();
     assert_eq!(b.db.inspect().await.unwrap(), Data::Empty);
 
-    // A copy follows.
+    // A clone streams from the primary.
     let duty = a.duty(2, &lineage);
     b.copy(&duty).await;
     b.streams(2).await;
@@ -42,7 +42,7 @@ async fn two_members_live_through_everything() {
     })
     .await;
 
-    // It counts.
+    // The clone becomes a synchronous standby.
     let config = sync(2, &["b"]);
     let started = settled("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)).await;
     let again = settled("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)).await;
@@ -69,7 +69,7 @@ async fn two_members_live_through_everything() {
     let slots = b.session().slots().await.unwrap();
     assert_eq!(slots.keys().collect::<Vec<_>>(), ["quorate_a"]);
 
-    // Switchover: both end at the same position, so neither needs a rewind.
+    // Switchover: both members end at the same LSN, so neither needs a rewind.
     a.db.hand_over(&b.name, &still_asked()).await.unwrap();
     a.prove().await;
     assert!(a.db.arm(&guard, quorate_host::clock::boot_now()).await.is_err());
@@ -81,7 +81,7 @@ async fn two_members_live_through_everything() {
     b.arm(&guard_b).await;
     let config = sync(3, &["a"]);
     let lineage = settled("promote", || b.db.promote(Epoch(3), &config, &spec)).await;
-    // Its barrier needs the other one.
+    // The new primary's barrier needs the other member.
     a.follow(&b.duty(3, &lineage)).await;
     settled("confirm", || b.db.confirm_sync(Epoch(3), &config, false, &spec)).await;
     settled("open", || b.db.open_writes(Epoch(3), &config, &spec)).await;
@@ -92,7 +92,7 @@ async fn two_members_live_through_everything() {
         .await
         .unwrap();
 
-    // A write that only the primary has, and its death.
+    // The primary crashes with a write that only it has.
     let sealed = a.seal(4).await;
     assert_eq!(sealed.wal_epoch, Epoch(3));
     b.session().query("INSERT INTO public.t VALUES (99)").await.unwrap();
@@ -142,7 +142,7 @@ async fn a_running_server_is_taken_over() {
     let again = settled("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)).await;
     assert_eq!(again, started);
 
-    // What has ended is not taken over, and nothing is left of it.
+    // The driver does not reattach to a server that has exited, and cleans up after it.
     let mut tree = a.db.tree();
     a.db.kill().await.unwrap();
     tree.wait_for(|t| matches!(t, quorate_agent::driver::Tree::Ending { .. })).await.unwrap();
@@ -154,8 +154,9 @@ async fn a_running_server_is_taken_over() {
     assert_eq!(a.seal(3).await.wal_epoch, Epoch(2));
 }
 
-/// Up to PostgreSQL 14 a backup can put its label into the data directory of the primary itself. A start
-/// as a standby would take that for a copy, and wait for ever for the end of its backup.
+/// Up to PostgreSQL 14, an exclusive backup puts `backup_label` into the primary's own data
+/// directory. Started as a standby, the server would treat its data as a base backup and wait
+/// forever for the end of that backup.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_primary_that_was_killed_during_a_backup_comes_back() {
     let site = Site::new();

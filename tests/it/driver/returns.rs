@@ -1,4 +1,5 @@
-//! Ways back: behind a standby, by a copy of one, and after a promotion by hand.
+//! Tests of rejoining: cascading replication, cloning from a standby, and rewinding after a manual
+//! promotion.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +36,7 @@ async fn a_standby_behind_a_standby() {
     assert!(b.db.maintain(&upkeep_duty(&["a", "c"])).await.unwrap().problems.is_empty());
     let behind = FollowDuty { upstream: Some(upstream(&b)), delay_ms: 0, ..duty.clone() };
 
-    // It is copied from the standby, while its own slot there waits for it.
+    // Clone from the standby, which already has a slot for the new member.
     let from = FollowDuty { sources: vec![upstream(&b)], ..duty.clone() };
     settled("the source", || c.db.check_standby(&duty, &from_b, &spec)).await;
     let id = c.db.clone_from(&from, &spec, Arc::new(|_, _| {})).await.unwrap();
@@ -46,7 +47,7 @@ async fn a_standby_behind_a_standby() {
     let count = |row| async move { (row == Some(1)).then_some(()) };
     eventually("the row is there", || async { count(c.rows("t").await).await }).await;
 
-    // Behind the standby: WAL comes from it, and from it alone.
+    // Cascading: WAL comes only from the upstream standby.
     assert!(a.db.maintain(&upkeep_duty(&["b", "c"])).await.unwrap().problems.is_empty());
     settled("behind", || c.db.follow(&behind, &spec)).await;
     eventually("it streams from the standby", || async {
@@ -59,7 +60,7 @@ async fn a_standby_behind_a_standby() {
     eventually("the row comes through", || async { (c.rows("t").await == Some(2)).then_some(()) })
         .await;
 
-    // The primary does not keep WAL for it for ever.
+    // The primary does not retain WAL for the cascading standby forever.
     let restart = || async { a.session().slots().await.unwrap()["quorate_c"].restart };
     let before = restart().await;
     let sql = "INSERT INTO public.t SELECT generate_series(10, 60000)";
@@ -75,7 +76,7 @@ async fn a_standby_behind_a_standby() {
     a.db.advance_slots(&[(c.name.clone(), end)]).await.unwrap();
     assert_eq!(restart().await, Some(end));
 
-    // Late, where it is told to be.
+    // A requested replay delay takes effect.
     let late = FollowDuty { delay_ms: 3_600_000, ..behind.clone() };
     settled("late", || c.db.follow(&late, &spec)).await;
     eventually("the delay is in force", || async {
@@ -85,7 +86,8 @@ async fn a_standby_behind_a_standby() {
     .await;
     settled("behind", || c.db.follow(&behind, &spec)).await;
 
-    // Who is no standby, follows another epoch, or nothing, serves nobody.
+    // A member cannot be an upstream if it is not a standby, follows another epoch, is sealed or is
+    // down.
     let why = refusal(&c, &duty, &upstream(&a)).await;
     assert!(why.contains("no standby"), "{why}");
     let why = refusal(&c, &FollowDuty { epoch: Epoch(3), ..duty.clone() }, &upstream(&b)).await;
@@ -96,7 +98,7 @@ async fn a_standby_behind_a_standby() {
     b.kill_and_prove().await;
     refusal(&c, &duty, &upstream(&b)).await;
 
-    // The primary has what it needs.
+    // The primary still has the WAL that the standby needs.
     c.follow(&duty).await;
     a.session().query("INSERT INTO public.t VALUES (3)").await.unwrap();
     eventually("the row of the primary", || async {
@@ -106,7 +108,8 @@ async fn a_standby_behind_a_standby() {
     .await;
 }
 
-/// The secret of the nodes changed meanwhile. Nobody can log in at such a standby before it has log of its primary.
+/// The node secret was rotated after the clone. The standby accepts no login until it has received
+/// WAL from its primary.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_that_starts_finds_out_which_password_lets_it_in() {
     let site = Site::new();
@@ -116,7 +119,7 @@ async fn a_standby_that_starts_finds_out_which_password_lets_it_in() {
     let id = b.db.clone_from(&duty, &spec(), Arc::new(|_, _| {})).await.unwrap();
     b.db.save_record(&b.record(id)).await.unwrap();
     for entry in std::fs::read_dir(b.settings.layout.wal_dir()).unwrap() {
-        // Directories of PostgreSQL's stay.
+        // Subdirectories stay, because `remove_file` fails on them.
         let _ = std::fs::remove_file(entry.unwrap().path());
     }
 
@@ -137,7 +140,7 @@ async fn a_standby_that_starts_finds_out_which_password_lets_it_in() {
     b.streams(2).await;
 }
 
-/// What PostgreSQL's timeline of that number has left in `pg_wal`.
+/// Lists the files of `timeline` in `pg_wal`.
 fn files_of(member: &Member, timeline: u32) -> Vec<String> {
     let entries = std::fs::read_dir(member.settings.layout.wal_dir()).unwrap();
     let names = entries.map(|e| e.unwrap().file_name().into_string().unwrap());
@@ -155,7 +158,7 @@ async fn a_standby_that_was_promoted_by_hand_is_rewound() {
     let id = b.db.load_record().await.unwrap().unwrap().system_id.unwrap();
     for commit in ["local", "on"] {
         let stopped_by_hand = commit == "on";
-        // A rewind needs WAL back to the last checkpoint that both have, and nothing is kept here.
+        // A rewind needs WAL back to the last common checkpoint, and this setup retains none.
         a.session().checkpoint(LONG).await.unwrap();
         a.session().query("INSERT INTO public.t VALUES (1)").await.unwrap();
         let end = a.session().primary_status().await.unwrap().flush.unwrap();
@@ -169,7 +172,8 @@ async fn a_standby_that_was_promoted_by_hand_is_rewound() {
             matches!(b.db.observe().await, Ok(Seen::Primary { .. })).then_some(())
         })
         .await;
-        // Who waits for standbys waits for itself: nothing is acknowledged. Our own sessions do not.
+        // A synchronous commit waits for the server itself and is never acknowledged. The agent's
+        // own sessions do not wait.
         let mut own = b.session();
         let sql = format!("SET synchronous_commit = {commit}; INSERT INTO public.t VALUES (66)");
         let limit = if stopped_by_hand { Duration::from_secs(1) } else { LONG };
@@ -187,7 +191,7 @@ async fn a_standby_that_was_promoted_by_hand_is_rewound() {
         let examined = b.db.examine().await.unwrap();
         assert_eq!(examined.led, Some(Epoch(3)), "it was nobody's to lead");
 
-        // Where its number was granted since, nothing can be told by numbers.
+        // If the same timeline ID has since been granted, IDs cannot distinguish the two histories.
         let mut record = b.record(id);
         record.data = DataMark::Foreign;
         b.db.save_record(&record).await.unwrap();
@@ -211,7 +215,7 @@ async fn a_standby_that_was_promoted_by_hand_is_rewound() {
         assert!(wrong.is_empty());
     }
 
-    // The number is free for the epoch that it belongs to.
+    // The timeline ID is free again for the real epoch.
     a.db.hand_over(&b.name, &still_asked()).await.unwrap();
     a.prove().await;
     let sealed = b.seal(3).await;
@@ -219,7 +223,7 @@ async fn a_standby_that_was_promoted_by_hand_is_rewound() {
     let guard = b.db.reattach().await.unwrap().expect("it runs").guard;
     let lineage = b.lead(&guard, 3, &sync(3, &[])).await;
     assert_eq!(lineage, sealed.lineage.with(Epoch(3), sealed.lsn));
-    // And its old primary follows it.
+    // The old primary follows the new one.
     a.start_sealed(3).await;
     assert_eq!(a.seal(3).await.lsn, sealed.lsn);
     a.follow(&b.duty(3, &lineage)).await;

@@ -1,4 +1,5 @@
-//! Whatever SQL can take from the sessions that a change of primary needs, it succeeds all the same.
+//! Tests that switchovers succeed whichever login privileges SQL statements revoke from the
+//! internal roles.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use quorate_types::{Epoch, GuardId};
 
 use super::harness::*;
 
-/// Two members, of which the first leads.
+/// A primary and its standby.
 struct Pair {
     lead: Member,
     other: Member,
@@ -31,7 +32,7 @@ impl Pair {
         Self { lead, other, guard, epoch: 2, duty }
     }
 
-    /// The superuser with its password alone, as an operator logs in.
+    /// Opens a session as an operator would, with only the superuser's password.
     fn operator(&self, dbname: &str) -> Session {
         let target = Target {
             socket_dir: self.lead.settings.layout.socket_dir.clone(),
@@ -43,7 +44,7 @@ impl Pair {
         Session::new(target, Duration::from_secs(10))
     }
 
-    /// An ordered change of the roles.
+    /// Performs a switchover.
     async fn switch(&mut self) {
         self.lead.db.hand_over(&self.other.name, &still_asked()).await.unwrap();
         self.lead.prove().await;
@@ -51,7 +52,7 @@ impl Pair {
         let guard = self.lead.start_sealed(self.epoch).await;
         self.lead.seal(self.epoch).await;
         self.other.seal(self.epoch).await;
-        // Nobody opens for writes without the other one's word.
+        // Opening for writes needs the other member's acknowledgment.
         let (config, spec) = (sync(self.epoch, &[self.lead.name.as_str()]), spec());
         let (epoch, new) = (Epoch(self.epoch), &self.other);
         new.arm(&self.guard).await;
@@ -72,8 +73,8 @@ impl Pair {
     }
 }
 
-/// Each statement with the one that undoes it, and whether the operator's own login is left alone by
-/// it. Nobody looks after anything in between.
+/// Lockout statements, each with the statement that undoes it and whether the operator can still
+/// log in. No maintenance runs in between.
 const TAKEN: [(&str, &str, bool); 11] = [
     (
         "ALTER ROLE postgres PASSWORD 'another' VALID UNTIL '2020-01-01'",
@@ -98,7 +99,7 @@ const TAKEN: [(&str, &str, bool); 11] = [
         "ALTER DATABASE postgres ALLOW_CONNECTIONS true",
         true,
     ),
-    // The new primary mends these by itself, since it waits for a standby.
+    // The new primary repairs these automatically while it waits for a standby.
     ("ALTER ROLE quorate_replication PASSWORD 'x' NOLOGIN", "SELECT 1", true),
     ("DROP OWNED BY quorate_replication; DROP ROLE quorate_replication", "SELECT 1", true),
 ];
@@ -107,7 +108,7 @@ const TAKEN: [(&str, &str, bool); 11] = [
 async fn no_statement_keeps_us_out() {
     let site = Site::new();
     let mut pair = Pair::new(&site).await;
-    // Who owns something cannot be dropped.
+    // A role that owns objects cannot be dropped.
     pair.lead.session().query("ALTER TABLE public.t OWNER TO postgres").await.unwrap();
     for (taken, back, operator) in TAKEN {
         eprintln!("-- {taken}");
@@ -121,7 +122,7 @@ async fn no_statement_keeps_us_out() {
         let password = credentials.superuser.password().reveal().to_owned();
         session(&pair).query(&back.replace("'PASSWORD'", &format!("'{password}'"))).await.unwrap();
     }
-    // Only one server has this one.
+    // This setting is not replicated, so only one server has it.
     let sql = "ALTER SYSTEM SET session_preload_libraries = 'gone'";
     pair.lead.session().query(sql).await.unwrap();
     pair.lead.session().reload().await.unwrap();
@@ -133,7 +134,8 @@ async fn no_statement_keeps_us_out() {
     client(&pair).await.unwrap();
 }
 
-/// What other members log in for is taken from them, and given back by the open primary.
+/// Statements that revoke access needed by other members, each with the database to run it in. The
+/// open primary restores the access.
 const OTHERS: [(&str, &str); 14] = [
     (
         "postgres",
@@ -191,7 +193,7 @@ async fn other_members_are_let_in_again() {
     pair.other.streams(pair.epoch).await;
 }
 
-/// A trigger on logins that writes refuses every session on a standby, but ours.
+/// A login trigger that writes makes a standby refuse every session except the agent's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_trigger_on_logins_keeps_nobody_out() {
     let site = Site::new();
@@ -212,14 +214,14 @@ async fn a_trigger_on_logins_keeps_nobody_out() {
     pair.switch().await;
 }
 
-/// A server that has no session left, not even for us, is shut down cleanly all the same.
+/// A server with no free connection slot, even for the agent, is still shut down cleanly.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stop_needs_no_session() {
     let site = Site::new();
     let pair = Pair::new(&site).await;
     let settings = pair.lead.settings.clone();
     let target = pair.lead.session().target().clone();
-    // An agent that begins anew has none open.
+    // A restarted agent has no open session.
     let Pair { lead, other, .. } = pair;
     drop(lead);
     let lead = Member::new(settings).await;

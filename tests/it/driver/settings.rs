@@ -1,4 +1,4 @@
-//! Settings that PostgreSQL takes while it runs, and does not start with.
+//! Tests of settings that a running PostgreSQL accepts but that would prevent its next start.
 
 use std::os::unix::fs::{PermissionsExt, symlink};
 
@@ -21,8 +21,8 @@ fn refused(upkeep: &Upkeep) -> bool {
     upkeep.alarms.iter().any(|a| a.code == AlarmCode::ParametersRefused)
 }
 
-/// What would stop the next start, or every new session, is found out before it is written; and by
-/// a member to which it came while it was down, before its start.
+/// A setting that would break the next start or every new session is detected before it is written.
+/// A member that was down during the change detects it before starting.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_no_start_survives_is_never_written() {
     let site = Site::new();
@@ -50,7 +50,7 @@ async fn what_no_start_survives_is_never_written() {
         assert!(refused(&upkeep), "{upkeep:?}");
         assert_eq!(std::fs::read_to_string(&file).unwrap(), before, "{name}");
     }
-    // It goes on, and takes what is fine.
+    // The server keeps running and accepts valid settings.
     let fine = asked(9, &[("work_mem", "5MB"), ("session_preload_libraries", "auto_explain")]);
     settled("upkeep", || a.db.maintain(&fine)).await;
     eventually("it is in force", || async {
@@ -69,8 +69,8 @@ async fn what_no_start_survives_is_never_written() {
     a.kill_and_prove().await;
 }
 
-/// Where it cannot be found out whether PostgreSQL takes settings, that is no approval, and holds up
-/// no start; once it can, they are used.
+/// Settings that cannot be validated are not applied and do not block a start. They are applied
+/// once validation works again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_cannot_be_tried_is_not_used() {
     let site = Site::new();
@@ -87,7 +87,7 @@ async fn what_cannot_be_tried_is_not_used() {
         let program = entry.unwrap().path();
         symlink(&program, bin.join(program.file_name().unwrap())).unwrap();
     }
-    // A dry start runs out of memory while the machine is in trouble.
+    // The validation run fails with "out of memory" while the marker file exists.
     let (postgres, real) = (bin.join("postgres"), found.program("postgres"));
     std::fs::remove_file(&postgres).unwrap();
     let script = format!(

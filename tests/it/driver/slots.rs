@@ -1,4 +1,4 @@
-//! Room for slots, of which PostgreSQL has a fixed number.
+//! Tests promotion when `max_replication_slots` is exhausted.
 
 use quorate_agent::driver::Database;
 use quorate_types::Epoch;
@@ -12,7 +12,7 @@ async fn slots_of_others_keep_no_member_from_being_promoted() {
     let b = site.member("b").await;
     let guard = b.copy(&a.duty(2, &lineage)).await;
     b.streams(2).await;
-    // As many as there is room for.
+    // Use up all replication slots.
     let mut session = b.session();
     let mut tools = 0;
     while session.create_slot(&format!("tool_{tools}"), true).await.is_ok() {
@@ -29,6 +29,6 @@ async fn slots_of_others_keep_no_member_from_being_promoted() {
     for member in ["quorate_a", "quorate_c", "quorate_d"] {
         assert!(slots.contains_key(member), "{member}");
     }
-    // No more than had to go.
+    // Only as many external slots as necessary were dropped.
     assert_eq!(slots.keys().filter(|name| name.starts_with("tool_")).count(), tools - 3);
 }

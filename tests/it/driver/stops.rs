@@ -1,4 +1,4 @@
-//! Getting ready for an ordered stop.
+//! Tests the checkpoint that precedes a clean shutdown.
 
 use quorate_agent::driver::Database;
 
@@ -12,7 +12,7 @@ async fn a_checkpoint_before_a_stop_is_named_and_waited_for_while_it_gets_on() {
     let frozen = Frozen::new(process(&a, "checkpointer"));
     let waits = a.db.get_ready().await.unwrap().expect("the checkpoint is not done");
     assert!(waits.what.contains("a checkpoint is written") && !waits.moves, "{waits:?}");
-    // One that does nothing is not waited for without end.
+    // The wait for a checkpoint that makes no progress times out.
     let error = eventually("it is left", || async { a.db.get_ready().await.err() }).await;
     assert!(error.to_string().contains("does nothing"), "{error}");
     a.session().query("INSERT INTO public.t VALUES (2)").await.unwrap();

@@ -1,5 +1,5 @@
-//! What goes wrong: records that cannot be read, bad parameters, frozen standbys, lost guards,
-//! strangers, hands of operators.
+//! Tests of driver faults: unreadable records, invalid parameters, frozen standbys, killed guards,
+//! foreign clusters and manual changes.
 
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
@@ -40,7 +40,7 @@ async fn places_that_postgresql_does_not_get_to_are_named() {
     std::fs::create_dir(&data_dir).unwrap();
     std::fs::set_permissions(&data_dir, std::fs::Permissions::from_mode(0o700)).unwrap();
     let made = PgDatabase::new(settings.clone()).await;
-    // SAFETY: no arguments.
+    // SAFETY: `geteuid` takes no arguments and cannot fail.
     if unsafe { libc::geteuid() } == 0 {
         let Err(Error::Machine(why)) = made else { panic!("it was accepted") };
         assert!(why.contains("chmod o+x"), "{why}");
@@ -49,7 +49,7 @@ async fn places_that_postgresql_does_not_get_to_are_named() {
     }
     std::fs::set_permissions(&data_dir, std::fs::Permissions::from_mode(0o755)).unwrap();
     let a = Member::new(settings).await;
-    // Where nothing runs, there is nothing to end.
+    // Stopping is a no-op when no server runs.
     assert_eq!(a.db.reattach().await.unwrap(), Err(Emptiness::Assumed));
     a.db.kill().await.unwrap();
     a.db.stop().await.unwrap();
@@ -59,12 +59,12 @@ async fn places_that_postgresql_does_not_get_to_are_named() {
     assert_eq!(*a.db.tree().borrow(), Tree::None);
 }
 
-/// Stops a process, and lets it go on when it is dropped.
+/// Stops a process with SIGSTOP and resumes it on drop.
 pub(super) struct Frozen(i32);
 
 impl Frozen {
     pub(super) fn new(pid: i32) -> Self {
-        // SAFETY: integers only.
+        // SAFETY: `kill` takes only integers.
         unsafe { libc::kill(pid, libc::SIGSTOP) };
         Self(pid)
     }
@@ -72,13 +72,13 @@ impl Frozen {
 
 impl Drop for Frozen {
     fn drop(&mut self) {
-        // SAFETY: integers only.
+        // SAFETY: `kill` takes only integers.
         unsafe { libc::kill(self.0, libc::SIGCONT) };
     }
 }
 
-/// The process of a member's PostgreSQL whose title has `part`. The title has the member's name,
-/// but not the site's, so a process is told by its data directory.
+/// Returns the PID of the member's PostgreSQL process whose title contains `part`. Other tests use
+/// the same member names, so the data directory must match too.
 pub(super) fn process(member: &Member, part: &str) -> i32 {
     let pids = std::fs::read_dir("/proc").unwrap();
     let mut pids = pids.filter_map(|e| e.ok()?.file_name().to_str()?.parse::<i32>().ok());
@@ -101,20 +101,20 @@ async fn a_frozen_standby_does_not_hold_a_switchover_up() {
         other.streams(2).await;
     }
 
-    // It was called off while it prepared: nothing is stopped.
+    // The switchover is canceled during preparation: the primary keeps running.
     let off: quorate_agent::driver::Asked = std::sync::Arc::new(|| false);
     let error = a.db.hand_over(&b.name, &off).await.unwrap_err();
     assert!(matches!(&error, Error::NotReady(_)), "{error}");
     a.session().query("INSERT INTO public.t VALUES (1)").await.unwrap();
 
-    // The target itself: nothing is stopped.
+    // The target is frozen: the primary keeps running.
     let frozen = Frozen::new(process(&b, "walreceiver"));
     let error = a.db.hand_over(&b.name, &still_asked()).await.unwrap_err();
     assert!(matches!(&error, Error::Failed(why) if why.contains("nothing was stopped")), "{error}");
     a.session().query("INSERT INTO public.t VALUES (2)").await.unwrap();
     drop(frozen);
 
-    // Another one.
+    // Another standby is frozen: the switchover proceeds.
     let frozen = Frozen::new(process(&c, "walreceiver"));
     a.db.hand_over(&b.name, &still_asked()).await.unwrap();
     assert!(matches!(&*a.db.tree().borrow(), Tree::Ending { how } if how.contains("code 0")));
@@ -139,7 +139,7 @@ async fn a_barrier_that_is_late_cuts_nobody_off_twice() {
     let (config, spec) = (sync(2, &["b"]), spec());
     let before = walsender().await;
     let frozen = Frozen::new(process(&b, "walreceiver"));
-    // The frozen one's walsender was ended, and it did not come back.
+    // The walsender of the frozen standby was terminated, and the standby cannot reconnect.
     let late = a.db.confirm_sync(Epoch(2), &config, false, &spec).await.unwrap_err();
     assert!(matches!(late, Error::TimedOut { .. }), "{late}");
     drop(frozen);
@@ -151,7 +151,7 @@ async fn a_barrier_that_is_late_cuts_nobody_off_twice() {
     settled("sync", || a.db.confirm_sync(Epoch(2), &config, false, &spec)).await;
     settled("sync", || a.db.confirm_sync(Epoch(2), &config, false, &spec)).await;
     assert_eq!(walsender().await, back);
-    // Another setting: it is begun anew.
+    // A different setting restarts the walsender.
     let none = sync(2, &[]);
     settled("sync", || a.db.confirm_sync(Epoch(2), &none, false, &spec)).await;
     eventually("a new walsender", || async { walsender().await.filter(|pid| Some(*pid) != back) })
@@ -166,7 +166,7 @@ async fn hands_of_operators_are_no_way_to_a_primary() {
     for setting in alter {
         a.session().query(&format!("ALTER SYSTEM SET {setting}")).await.unwrap();
     }
-    // Taken back while it runs.
+    // The settings are reverted while the server runs.
     let (config, mut spec) = (sync(2, &[]), spec());
     settled("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)).await;
     let status = a.session().primary_status().await.unwrap();
@@ -178,7 +178,7 @@ async fn hands_of_operators_are_no_way_to_a_primary() {
     let _ = std::fs::remove_file(pgdata.join("standby.signal"));
     std::fs::write(pgdata.join("recovery.signal"), "").unwrap();
     std::fs::write(pgdata.join("promote"), "").unwrap();
-    // A parameter that PostgreSQL refuses must not keep it down.
+    // An invalid parameter must not prevent the start.
     spec.parameters.insert("work_mem".into(), "much".into());
     let mode = StartMode::Sealed { promise: Epoch(3) };
     let started = a.db.start(&mode, &spec).await.unwrap();
@@ -192,18 +192,18 @@ async fn hands_of_operators_are_no_way_to_a_primary() {
     let refused = alarms.iter().find(|a| a.code == AlarmCode::ParametersRefused);
     assert!(refused.is_some_and(|a| a.text.contains("work_mem")), "{alarms:?}");
 
-    // The guard is killed: nothing of the tree stays, and the driver tells.
+    // Killing the guard kills the whole process tree, and the driver reports it.
     let mut tree = a.db.tree();
     let guard = std::fs::read(a.settings.guard_dir.join("guard.json")).unwrap();
     let guard: serde_json::Value = serde_json::from_slice(&guard).unwrap();
     assert_eq!(guard["guard_id"], started.guard.as_str());
     let pid = i32::try_from(guard["guard_pid"].as_i64().unwrap()).unwrap();
-    // SAFETY: integers only.
+    // SAFETY: `kill` takes only integers.
     unsafe { libc::kill(pid, libc::SIGKILL) };
     tree.wait_for(|t| matches!(t, Tree::Ending { .. })).await.unwrap();
     a.db.kill().await.unwrap();
     a.prove().await;
-    // What was not started cannot be asked, and is not "absent".
+    // Observing a server that was not started is an error, not proof of absence.
     assert!(a.db.observe().await.is_err());
 }
 
@@ -224,7 +224,7 @@ async fn a_stranger_is_not_copied_and_lost_wal_is_told() {
     b.db.stop().await.unwrap();
     b.prove().await;
 
-    // Its slot goes, and with it the WAL that it needs.
+    // Drop the standby's slot, so that the WAL it needs is recycled.
     let mut session = a.session();
     eventually("the slot is unused", || async {
         let slots = a.session().slots().await.unwrap();
@@ -250,7 +250,7 @@ async fn a_stranger_is_not_copied_and_lost_wal_is_told() {
     .await;
     assert!(why.contains("does not have WAL"), "{why}");
 
-    // A copy mends it, and the old directory is kept.
+    // A re-clone fixes the standby, and the old directory is kept aside.
     b.db.stop().await.unwrap();
     b.prove().await;
     b.copy(&duty).await;
@@ -259,11 +259,11 @@ async fn a_stranger_is_not_copied_and_lost_wal_is_told() {
     assert_eq!(kept.len(), 1, "{kept:?}");
 }
 
-/// Where memory is short, the greedy backend is to go, and not the postmaster with everybody: it keeps
-/// what hanode has, and its children do not.
+/// The OOM killer should pick the offending backend, not the postmaster. The postmaster inherits
+/// the `oom_score_adj` of `hanode`, and its children do not.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backends_are_not_spared_where_memory_is_short() {
-    // What hanode has; to be spared, with a number below zero, needs privileges.
+    // Stands in for the value of `hanode`. A negative value would need privileges.
     std::fs::write("/proc/self/oom_score_adj", "300").unwrap();
     let site = Site::new();
     let (a, _, _) = first_primary(&site).await;

@@ -1,4 +1,5 @@
-//! What is looked after while nothing is asked for: slots, settings, commits, strangers.
+//! Tests of the driver's periodic maintenance: slots, settings, commit durability and impostor
+//! standbys.
 
 use std::fs;
 use std::path::Path;
@@ -16,7 +17,7 @@ use quorate_types::Epoch;
 
 use super::harness::*;
 
-/// Longer than the time after which a slot is dropped.
+/// Seconds of absence, longer than the slot TTL.
 const AWAY: u64 = 5 * 3600;
 
 fn codes(upkeep: &Upkeep) -> Vec<NoticeCode> {
@@ -43,7 +44,7 @@ async fn unused(member: &Member, name: &str) -> Slot {
 async fn slots_are_kept_for_members_that_come_back() {
     let site = Site::new();
     let (a, _, lineage) = first_primary(&site).await;
-    // Of a fresh leader nothing is known: no slot is made, none dropped.
+    // A new leader has no reports yet, so no slot is created or dropped.
     assert!(codes(&look(&a, &upkeep_duty_for(&[("b", false, 0)])).await).is_empty());
     assert_eq!(slot(&a, "quorate_b").await, None);
     assert!(codes(&look(&a, &upkeep_duty(&["b"])).await).is_empty(), "the first one is no news");
@@ -55,19 +56,19 @@ async fn slots_are_kept_for_members_that_come_back() {
         slot(&a, "quorate_b").await.filter(|s| s.active_pid.is_some())
     })
     .await;
-    // Whatever the leader thinks: one that is used is kept.
+    // An active slot is kept even if the leader considers the member absent.
     assert!(codes(&look(&a, &upkeep_duty_for(&[("b", true, AWAY)])).await).is_empty());
     b.db.stop().await.unwrap();
     b.prove().await;
     unused(&a, "quorate_b").await;
 
-    // Dropped by hand.
+    // A manually dropped slot is recreated once the member reports.
     assert!(a.session().drop_slot("quorate_b").await.unwrap());
     assert!(codes(&look(&a, &upkeep_duty_for(&[("b", false, 3)])).await).is_empty());
     assert_eq!(codes(&look(&a, &upkeep_duty(&["b"])).await), [NoticeCode::SlotMade]);
     assert!(slot(&a, "quorate_b").await.is_some());
 
-    // Away for too long, or for a while without room.
+    // The slot is dropped after a long absence, or after a short one if the disk is full.
     let no_room = UpkeepDuty { out_of_space: true, ..upkeep_duty_for(&[("b", true, 31)]) };
     for gone in [upkeep_duty_for(&[("b", true, AWAY)]), no_room] {
         assert!(codes(&look(&a, &gone).await).is_empty(), "it may only connect anew");
@@ -83,7 +84,7 @@ async fn slots_are_kept_for_members_that_come_back() {
         assert_eq!(codes(&look(&a, &upkeep_duty(&["b"])).await), [NoticeCode::SlotMade]);
     }
 
-    // The operator bounds what is kept, and the slot is lost.
+    // The operator limits `max_slot_wal_keep_size`, which invalidates the slot.
     let mut session = a.session();
     assert!(session.create_slot("tool", true).await.unwrap());
     session.query("ALTER SYSTEM SET max_slot_wal_keep_size = '1MB'").await.unwrap();
@@ -98,7 +99,7 @@ async fn slots_are_kept_for_members_that_come_back() {
     assert!(codes(&look(&a, &upkeep_duty_for(&[("b", true, 20)])).await).is_empty());
     assert_eq!(codes(&look(&a, &upkeep_duty(&["b"])).await), [NoticeCode::SlotMade]);
     assert!(slot(&a, "quorate_b").await.is_some_and(|s| !lost(&s)));
-    // Whoever asks for a slot gets one that serves.
+    // Creating a slot replaces an invalidated slot of the same name.
     assert!(slot(&a, "tool").await.is_some_and(|s| lost(&s)));
     assert!(session.create_slot("tool", true).await.unwrap());
     assert!(slot(&a, "tool").await.is_some_and(|s| !lost(&s)));
@@ -106,7 +107,7 @@ async fn slots_are_kept_for_members_that_come_back() {
     let kept = session.setting("max_slot_wal_keep_size").await.unwrap();
     assert_eq!(kept.as_deref(), Some("1MB"), "the operator's word stands");
 
-    // Its standby is told that it has to be copied.
+    // The standby detects that it needs a re-clone.
     let begun = std::time::Instant::now();
     b.start(StartMode::Following(a.duty(2, &lineage))).await;
     let why = eventually("it is told that WAL is gone", || async {
@@ -156,14 +157,14 @@ async fn an_unused_slot_holds_no_dead_rows_back() {
     b.prove().await;
     let before = unused(&a, "quorate_b").await;
     assert!(before.holds_xmin);
-    // WAL that only the slot keeps.
+    // Write WAL that only the slot retains.
     let mut session = a.session();
     for n in 0..2 {
         let sql = format!("INSERT INTO public.t VALUES ({n}); SELECT pg_switch_wal()");
         session.query(&sql).await.unwrap();
         session.checkpoint(LONG).await.unwrap();
     }
-    // A copy of a slot has the same xmin: that is no way out.
+    // Copying the slot would not help, because the copy has the same xmin.
     session.query("SELECT pg_copy_physical_replication_slot('quorate_b', 'copied')").await.unwrap();
     assert!(slot(&a, "copied").await.unwrap().holds_xmin);
     session.drop_slot("copied").await.unwrap();
@@ -179,17 +180,17 @@ async fn an_unused_slot_holds_no_dead_rows_back() {
     assert_eq!(after, Slot { holds_xmin: false, ..before });
     assert!(codes(&look(&a, &silent).await).is_empty());
 
-    // Nothing that it needs is gone.
+    // The WAL that the standby needs is still there.
     b.start(StartMode::Following(a.duty(2, &lineage))).await;
     b.streams(2).await;
     let used = holds(true).await;
-    // One that is used is never taken away.
+    // An active slot is never released.
     let login = &a.settings.keyring.logins.now().replication.clone();
     let taken = feedback::release_xmin(&mut session, login, "quorate_b", LONG).await;
     assert!(taken.unwrap_err().to_string().contains("55006"));
     assert_eq!(slot(&a, "quorate_b").await.map(|s| s.active_pid), Some(used.active_pid));
 
-    // A primary that becomes a standby has the slots of before, and would tell its own primary.
+    // A former primary keeps its slots, and as a standby would send their xmin to the new primary.
     a.db.hand_over(&b.name, &still_asked()).await.unwrap();
     a.prove().await;
     b.kill_and_prove().await;
@@ -255,7 +256,8 @@ async fn what_is_changed_by_hand_is_put_right() {
     }
     b.streams(2).await;
 
-    // Who confirms commits is not put right in passing: all walsenders must see it once more.
+    // Maintenance does not repair `synchronous_standby_names`. That needs a barrier, so that all
+    // walsenders see the value again.
     let drift = || async {
         match a.db.observe().await {
             Ok(Seen::Primary { drift, .. }) => drift,
@@ -292,7 +294,7 @@ async fn what_is_changed_by_hand_is_put_right() {
         assert_ne!(walsender().await, before, "every walsender was begun anew");
         assert_eq!(codes(&look(&a, &upkeep_duty(&["b"])).await), [NoticeCode::SettingsRepaired]);
     }
-    // In our own file, as a whole file that is gone.
+    // A missing `quorate.conf` is handled as drift too.
     fs::remove_file(a.settings.layout.pgdata.join("quorate.conf")).unwrap();
     assert!(codes(&look(&a, &upkeep_duty(&["b"])).await).is_empty());
     assert!(drift().await.is_some());
@@ -300,7 +302,7 @@ async fn what_is_changed_by_hand_is_put_right() {
     assert_eq!(codes(&look(&a, &upkeep_duty(&["b"])).await), [NoticeCode::SettingsRepaired]);
     assert!(codes(&look(&a, &upkeep_duty(&["b"])).await).is_empty());
 
-    // A standby that was taken over is looked after as well.
+    // Maintenance also covers a standby that the driver has reattached to.
     let settings = b.settings.clone();
     let attached = b.db.reattach().await.unwrap().expect("it runs");
     let address = a.address();
@@ -320,7 +322,7 @@ async fn what_is_changed_by_hand_is_put_right() {
 async fn promises_that_do_not_hold_are_told() {
     let site = Site::new();
     let a = site.member("a").await;
-    // With logical decoding when it starts; from then on without.
+    // Start with `wal_level = logical`. Later duties omit it.
     let mut logical = spec();
     logical.parameters.insert("wal_level".into(), "logical".into());
     let id = a.db.initialise(&logical).await.unwrap();
@@ -343,7 +345,7 @@ async fn promises_that_do_not_hold_are_told() {
         "ALTER ROLE strict IN DATABASE loose SET synchronous_commit = 'TRUE'",
         "ALTER SYSTEM SET synchronous_commit = off",
     ] {
-        // Some of these are not allowed beside others in one transaction.
+        // Some of these statements cannot run in a transaction block.
         for one in sql.split("; ") {
             session.query(one).await.unwrap_or_else(|e| panic!("{one}: {e}"));
         }
@@ -367,20 +369,21 @@ async fn promises_that_do_not_hold_are_told() {
     assert!(pending.len() == 1 && pending[0].1.contains("wal_level"), "{pending:?}");
     assert!(of(AlarmCode::Impostor).is_empty());
 
-    // Where no commit waits for anybody, nobody weakens one; and one member alone loses nothing.
+    // An asynchronous cluster has no commit guarantee to weaken, and a single member cannot lose
+    // slots in a failover.
     let mut alone = upkeep_duty(&[]);
     alone.spec.synchronous = quorate_domain::state::SynchronousMode::Async;
     let upkeep = look(&a, &alone).await;
     let codes: Vec<_> = upkeep.alarms.iter().map(|a| a.code).collect();
-    // What ALTER SYSTEM has set is told whoever else there is.
+    // Settings made with `ALTER SYSTEM` are reported regardless of other members.
     assert_eq!(codes, [AlarmCode::PendingRestart, AlarmCode::SettingsChanged], "{upkeep:?}");
 }
 
-/// A program that is killed when it is dropped.
+/// A `pg_receivewal` process that is killed on drop.
 struct Stranger(Child);
 
 impl Stranger {
-    /// A `pg_receivewal` that calls itself `name`, and confirms what it gets at once.
+    /// Starts a synchronous `pg_receivewal` with `name` as its `application_name`.
     fn new(primary: &Member, dir: &Path, name: &str) -> Self {
         let login = &primary.settings.keyring.logins.now().replication.clone();
         let (port, user) = (primary.settings.port, login.user());
@@ -436,14 +439,14 @@ async fn a_stranger_confirms_nothing_for_long() {
         })
         .await;
         let upkeep = look(&a, &upkeep_duty(&["b"])).await;
-        // One that comes back is told of once.
+        // A returning impostor causes no second notice.
         assert_eq!(codes(&upkeep).len(), usize::from(count == 1), "{upkeep:?}");
         let alarm = upkeep.alarms.iter().find(|a| a.code == AlarmCode::Impostor).unwrap();
         let times = format!("{count} times");
         assert!(alarm.subject == "b" && alarm.text.contains(&times), "{alarm:?}");
         assert!(alarm.text.contains("127.0.0.1"), "{alarm:?}");
     }
-    // Under a name of its own it goes on, and so does the member.
+    // A receiver with its own name is left alone, and so is the member.
     let mut stranger = receive("archive");
     eventually("it streams", || async {
         let status = a.session().primary_status().await.unwrap();
@@ -459,8 +462,8 @@ async fn a_stranger_confirms_nothing_for_long() {
     assert_eq!(walsender().await, genuine);
 }
 
-/// Where members stream under private names, whoever takes a member's own name releases no commit. The
-/// change to such names is one like every other, while the standby runs.
+/// With private standby names, a receiver that uses a member's public name cannot acknowledge
+/// commits. Switching to private names is an ordinary change while the standby runs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_calls_itself_a_member_confirms_no_commit() {
     let site = Site::new();
@@ -491,7 +494,7 @@ async fn who_calls_itself_a_member_confirms_no_commit() {
     let mut stranger = Stranger::new(&a, dir.path(), "b");
     let mut writer = Session::new(a.session().target().clone(), LONG);
     let commit = tokio::spawn(async move { writer.query(insert).await.map(drop) });
-    // It has flushed everything, the commit too, and that waits all the same.
+    // The receiver has flushed all WAL including the commit, but the commit still waits.
     eventually("the stranger has what the commit waits for", || async {
         let waiting = "SELECT count(*) AS n FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
         let waits = a.session().row(waiting).await.ok()?.parse::<u64>("n").ok()? == 1;
@@ -501,7 +504,7 @@ async fn who_calls_itself_a_member_confirms_no_commit() {
     })
     .await;
     for _ in 0..5 {
-        // It does no harm, so it is left alone.
+        // The receiver is harmless, so it is not terminated.
         a.db.observe().await.unwrap();
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

@@ -1,4 +1,5 @@
-//! A tree dies with its guard, and the guard with its deadline, whoever is stopped or dead.
+//! Tests that the process tree dies with its guard, and the guard at its deadline, even if
+//! processes are stopped or dead.
 
 use std::time::Duration;
 
@@ -87,7 +88,7 @@ async fn a_deadline_moves_forward_only() {
     let backwards = Refusal::DeadlineBackwards { in_force: far };
     assert_eq!(refused(tree.client.arm(earlier).await), backwards);
     assert_eq!(tree.client.status().await.expect("status").deadline, Some(far));
-    // Only the end of the tree disarms, and nothing is armed after it.
+    // Only the exit of the tree disarms the guard, and it cannot be armed afterward.
     tree.client.kill().await.expect("kill");
     tree.assert_empties().await;
     tree_is(&tree.client, |tree| matches!(tree, TreeState::Empty(_))).await;
@@ -114,7 +115,7 @@ async fn an_ended_tree_disarms_so_that_its_exit_status_stays() {
     assert_eq!(tree, TreeState::Empty(Some(quorate_guard::Exit::Code(3))));
 }
 
-/// Prints how long the kernel takes from the guard's death to the empty namespace.
+/// Measures the time from the guard's death to an empty PID namespace.
 #[tokio::test]
 #[ignore = "a measurement"]
 async fn measure_time_to_empty() {

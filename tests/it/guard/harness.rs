@@ -1,4 +1,4 @@
-//! What the tests of the guard share: a run directory, process facts, waiting, cleaning up.
+//! Shared harness of the guard tests: run directory, process inspection, waiting and cleanup.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,10 +9,10 @@ use std::time::Duration;
 use quorate_guard::{Credentials, GuardClient, RECORD_FILE, StartSpec, TreeState};
 use tempfile::TempDir;
 
-/// Longest wait for anything that must happen.
+/// Timeout for every expected event.
 pub const SOON: Duration = Duration::from_secs(20);
 
-/// Calls `look` until it finds what it looks for; fails the test after [`SOON`].
+/// Polls until the closure returns a value. Panics after [`SOON`].
 pub async fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let search = async {
         loop {
@@ -28,14 +28,14 @@ pub async fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// Waits until the client hears that the tree is in a state that `wanted` accepts.
+/// Waits until the client sees a tree state that `wanted` accepts.
 pub async fn tree_is(client: &GuardClient, wanted: impl Fn(&TreeState) -> bool) -> TreeState {
     let mut tree = client.watch();
     let waited = tokio::time::timeout(SOON, tree.wait_for(wanted)).await;
     *waited.expect("the tree never got there").expect("the client lives")
 }
 
-/// State letter and start time of a process, `None` where there is none.
+/// Returns the state letter and start time of a process, or `None` if it does not exist.
 pub fn process(pid: i32) -> Option<(char, u64)> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let (_, rest) = stat.rsplit_once(')')?;
@@ -44,7 +44,7 @@ pub fn process(pid: i32) -> Option<(char, u64)> {
     Some((state, fields.nth(18)?.parse().ok()?))
 }
 
-/// Every process in the PID namespace of process `pid`, with its start time.
+/// Lists all processes in the PID namespace of `pid`, with their start times.
 pub fn members(pid: i32) -> BTreeMap<i32, u64> {
     let namespace = |pid: i32| fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
     let Some(wanted) = namespace(pid) else { return BTreeMap::new() };
@@ -54,38 +54,37 @@ pub fn members(pid: i32) -> BTreeMap<i32, u64> {
         .collect()
 }
 
-/// Every process of the machine.
+/// Lists the PIDs in `/proc`.
 pub fn pids() -> impl Iterator<Item = i32> {
     fs::read_dir("/proc")
         .expect("/proc is mounted")
         .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
 }
 
-/// Those of `members` that exist, dead but unreaped ones included.
+/// Returns the processes that still exist, including zombies.
 pub fn left_of(members: &BTreeMap<i32, u64>) -> Vec<i32> {
     let same = |(pid, start): &(&i32, &u64)| process(**pid).is_some_and(|(_, s)| s == **start);
     members.iter().filter(same).map(|(pid, _)| *pid).collect()
 }
 
-/// True while this process, identified by its start time, can run: it is there and no zombie.
+/// Checks whether the process with this PID and start time exists and is not a zombie.
 pub fn is_alive(pid: i32, start: u64) -> bool {
     process(pid).is_some_and(|(state, s)| s == start && state != 'Z' && state != 'X')
 }
 
-/// Sends a signal to one process.
 pub fn send(pid: i32, signal: i32) {
-    // SAFETY: integers only.
+    // SAFETY: `kill` takes only integers.
     let rc = unsafe { libc::kill(pid, signal) };
     assert_eq!(rc, 0, "signal {signal} to {pid}: {}", std::io::Error::last_os_error());
 }
 
-/// Stops a process and waits until it is stopped.
+/// Sends SIGSTOP and waits until the process is stopped.
 pub async fn stop(pid: i32) {
     send(pid, libc::SIGSTOP);
     until("the process stops", || (process(pid)?.0 == 'T').then_some(())).await;
 }
 
-/// A run directory. Its guard and tree are killed when it is dropped.
+/// A temporary run directory. Dropping it kills its guard and process tree.
 pub struct Scene {
     dir: TempDir,
 }
@@ -106,7 +105,7 @@ impl Scene {
         self.dir().join("run")
     }
 
-    /// Gives the run directory and the directory above to `user`.
+    /// Makes `user` the owner of the run directory and its parent.
     pub fn give_to(&self, user: &str) -> Credentials {
         let owner = Credentials::of_user(user).expect("the user exists");
         for path in [self.dir().to_owned(), self.run_dir()] {
@@ -130,7 +129,8 @@ impl Scene {
         fs::read_to_string(self.run_dir().join("guard.log")).unwrap_or_default()
     }
 
-    /// A script that stands in for `hanode` and runs it with `prefix` before it.
+    /// Writes a wrapper script that runs the command line `prefix`, with `HANODE` replaced by the
+    /// path of the binary.
     pub fn wrapper(&self, prefix: &str) -> PathBuf {
         let path = self.dir().join("wrapper");
         let hanode = quorate_harness::hanode_bin();
@@ -144,7 +144,7 @@ impl Scene {
         GuardClient::attach(&self.run_dir(), SOON).await.expect("attach")
     }
 
-    /// A specification that runs a shell script.
+    /// Returns a start spec that runs a shell script.
     pub fn sh(&self, script: &str) -> StartSpec {
         StartSpec {
             program: "/bin/sh".into(),
@@ -160,14 +160,15 @@ impl Scene {
         }
     }
 
-    /// A tree with ordinary children and an orphan that left its session and ignores signals.
+    /// Returns a start spec for a tree with ordinary children and an orphan that has left its
+    /// session and ignores signals.
     pub fn stubborn(&self) -> StartSpec {
         self.sh("sleep 1000 & sleep 1000 & \
              ( setsid sh -c 'trap \"\" HUP INT TERM USR1 USR2; while :; do sleep 1000; done' & ) \n\
              trap '' TERM; while :; do wait; sleep 1; done")
     }
 
-    /// What the postmaster wrote.
+    /// Returns the postmaster's output.
     pub fn log(&self) -> String {
         fs::read_to_string(self.dir().join("log")).unwrap_or_default()
     }
@@ -190,14 +191,14 @@ impl Drop for Scene {
             if let (Some(pid), Some(start)) = (pid, start)
                 && is_alive(pid, start)
             {
-                // SAFETY: integers only.
+                // SAFETY: `kill` takes only integers.
                 unsafe { libc::kill(pid, libc::SIGKILL) };
             }
         }
     }
 }
 
-/// A started tree and its processes, the init among them.
+/// A started process tree and its processes, including the init process.
 pub struct Running {
     pub client: GuardClient,
     pub guard_pid: i32,
@@ -207,7 +208,7 @@ pub struct Running {
 }
 
 impl Running {
-    /// Starts the stubborn tree under a new guard and waits until all of it is there.
+    /// Starts the stubborn tree under a new guard and waits for all its processes.
     pub async fn new(scene: &Scene) -> Running {
         let client = scene.spawn().await;
         let spec = scene.stubborn();
@@ -230,8 +231,8 @@ impl Running {
         Running { client, guard_pid: status.guard_pid, guard_start, init_pid, members }
     }
 
-    /// Waits for the proof of emptiness, and judges at once that it is true: nobody is left, but
-    /// for the dead init that nobody may have reaped yet.
+    /// Waits for the exit proof and verifies at once that no process is left, except an init
+    /// process that is still a zombie.
     pub async fn assert_empties(&self) {
         self.client.empty(SOON).await.expect("proof of emptiness");
         let mut left = left_of(&self.members);

@@ -1,4 +1,4 @@
-//! The fence on systems that permit less: user namespaces, cgroups, nothing at all.
+//! Tests the fencing fallbacks on restricted systems: user namespaces, cgroups and best effort.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -28,7 +28,7 @@ async fn an_ordinary_user_is_fenced_by_a_user_namespace() {
         );
         let client = scene.spawn_by(&wrapper).await;
         let mut spec = scene.stubborn();
-        // Asking for the user that one is already is no offence.
+        // Requesting the current user is allowed.
         spec.credentials = Some(postgres.clone());
         let tree = Running::with(client, &spec, 6).await;
         let status = tree.client.status().await.expect("status");
@@ -67,7 +67,7 @@ async fn root_without_sys_admin_changes_user_in_a_user_namespace() {
     tree.assert_empties().await;
 }
 
-/// A guard where no PID namespace can be made, and all else as usual.
+/// Spawns a guard that cannot create PID namespaces but is otherwise unrestricted.
 async fn spawn_without_namespaces(scene: &Scene) -> GuardClient {
     let limit = "echo 0 > /proc/sys/user/max_pid_namespaces";
     let wrapper = scene.wrapper(&format!(
@@ -96,7 +96,8 @@ async fn without_a_fence_a_start_is_refused_unless_accepted() {
     tree_is(&client, |tree| *tree == TreeState::Empty(Some(Exit::Code(4)))).await;
 }
 
-/// Starts a tree outside of any namespace; returns its processes, found by a mark.
+/// Starts a tree without a namespace and returns its processes, identified by an environment
+/// variable.
 async fn start_marked(client: &GuardClient, spec: &StartSpec, count: usize) -> BTreeMap<i32, u64> {
     let mut spec = spec.clone();
     let mark = format!("MARK={}", client.guard_id());
@@ -145,7 +146,7 @@ async fn best_effort_kills_all_on_request_and_the_postmaster_when_the_guard_dies
     assert!(matches!(client.empty(SOON).await, Err(Error::NoProof)));
     let proof = prove_empty(&scene.run_dir(), false, SOON).await.expect("those on record ended");
     assert_eq!(proof, Proof::Assumed);
-    // That is what best effort means: others went on. They are ours to end.
+    // Best-effort fencing lets the other processes survive, so the test must kill them.
     for pid in alive_of(&members) {
         send(pid, libc::SIGKILL);
     }
@@ -155,7 +156,7 @@ async fn best_effort_kills_all_on_request_and_the_postmaster_when_the_guard_dies
 struct Group(PathBuf);
 
 impl Group {
-    /// `None` where this machine has no cgroup v2 that this user may use.
+    /// Returns `None` if no cgroup v2 is available to this user.
     fn new(name: &str) -> Option<Group> {
         let mounts = fs::read_to_string("/proc/self/mounts").ok()?;
         let mount = mounts.lines().find(|line| line.split(' ').nth(2) == Some("cgroup2"))?;

@@ -1,4 +1,4 @@
-//! A guard's life: start, report, being left and found again, leaving.
+//! Tests the guard's lifecycle: start, status, disconnect, reattach and exit.
 
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 
@@ -32,13 +32,13 @@ async fn the_end_of_the_postmaster_is_reported_and_takes_orphans_along() {
         let ended = tree_is(&tree.client, |tree| matches!(tree, TreeState::Empty(_))).await;
         assert_eq!(ended, TreeState::Empty(Some(exit)));
         tree.assert_empties().await;
-        // It stays until it is told to leave.
+        // The guard keeps running until it is asked to exit.
         assert_eq!(tree.client.status().await.expect("status").tree, ended);
         tree.client.exit().await.expect("exit");
         until("the guard leaves", || (!is_alive(tree.guard_pid, tree.guard_start)).then_some(()))
             .await;
         assert!(scene.attach().await.is_none());
-        // What was proven stays proven.
+        // The exit proof remains valid.
         tree_is(&tree.client, |tree| *tree == TreeState::Lost).await;
         tree.client.empty(SOON).await.expect("empty for good");
     }
@@ -167,11 +167,11 @@ async fn a_restarted_agent_finds_the_tree_and_the_newest_client_counts() {
     drop(second);
     let third = scene.attach().await.expect("a guard");
     assert_eq!(*third.watch().borrow(), TreeState::Running);
-    // A lost client still has its own proof.
+    // A disconnected client can still obtain its own exit proof.
     third.kill().await.expect("kill");
     tree.assert_empties().await;
     drop(third);
-    // The end is not lost on a client that comes after it.
+    // A client that attaches later still learns of the exit.
     let fourth = scene.attach().await.expect("a guard");
     tree_is(&fourth, |tree| *tree == TreeState::Empty(None)).await;
     fourth.empty(SOON).await.expect("empty");
@@ -188,7 +188,7 @@ async fn signals_of_a_service_manager_are_ignored() {
         assert_eq!(status.tree, TreeState::Running);
     }
     assert!(is_alive(tree.init_pid, tree.members[&tree.init_pid]));
-    // A session of its own, no standard streams of ours.
+    // The guard has its own session and no controlling terminal.
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", tree.guard_pid)).expect("stat");
     let fields: Vec<&str> =
         stat.rsplit_once(')').expect("stat").1.split_ascii_whitespace().collect();
@@ -207,7 +207,7 @@ async fn one_guard_lives_in_a_run_directory() {
     client.exit().await.expect("exit");
     tree_is(&client, |tree| *tree == TreeState::Lost).await;
 
-    // A guard refuses to come up beside a tree of an earlier one.
+    // A guard refuses to start while the tree of an earlier guard is alive.
     let mut sleep = std::process::Command::new("sleep").arg("1000").spawn().expect("sleep");
     let pid = i32::try_from(sleep.id()).expect("a pid");
     let mut record = until("the guard has left", || {
@@ -235,7 +235,8 @@ fn raw(scene: &Scene) -> OwnedFd {
     fd
 }
 
-/// Sends a packet and returns the kind of the answer and what follows it; `None`: hung up.
+/// Sends a packet and returns the kind and payload of the response, or `None` if the connection was
+/// closed.
 fn ask(fd: &OwnedFd, packet: &[u8]) -> Option<(u8, Vec<u8>)> {
     socket::send(fd.as_raw_fd(), packet, MsgFlags::MSG_NOSIGNAL).ok()?;
     let mut buf = [0u8; 4096];
@@ -249,7 +250,7 @@ async fn malformed_frames_are_refused_and_harm_nothing() {
     let scene = Scene::new();
     let tree = Running::new(&scene).await;
     let fd = raw(&scene);
-    // Well-formed headers with bad contents: an answer, and the connection goes on.
+    // Valid headers with invalid payloads are refused, and the connection stays open.
     for (kind, payload, code) in [
         (1u8, &b""[..], 0u8),
         (1, &[0xff; 300][..], 0),
@@ -264,13 +265,13 @@ async fn malformed_frames_are_refused_and_harm_nothing() {
     }
     let status = [b'Q', 1, 5, 0, 7, 0, 0, 0];
     assert_eq!(ask(&fd, &status).expect("an answer").0, 0x81);
-    // A header of another protocol: the connection ends.
+    // A header of another protocol closes the connection.
     for packet in [&b"GET / HTTP/1.0\r\n\r\n"[..], b"Q", &[0; 8], &[b'Q'; 66_000]] {
         let fd = raw(&scene);
         assert_eq!(ask(&fd, packet), Some((REFUSED, vec![0])));
         assert_eq!(ask(&fd, &status), None, "hung up");
     }
-    // Descriptors that are sent along are not kept.
+    // File descriptors passed with `SCM_RIGHTS` are not kept.
     let open_files =
         || std::fs::read_dir(format!("/proc/{}/fd", tree.guard_pid)).expect("descriptors").count();
     let fd = raw(&scene);
@@ -284,7 +285,7 @@ async fn malformed_frames_are_refused_and_harm_nothing() {
     assert_eq!(open_files(), before);
     // A client that never reads is dropped; the guard does not wait for it.
     let deaf = raw(&scene);
-    // SAFETY: a duplicate for the loop below.
+    // SAFETY: `dup` returns a new descriptor, which only this value owns.
     let copy = unsafe { OwnedFd::from_raw_fd(libc::dup(deaf.as_raw_fd())) };
     let flags = MsgFlags::MSG_NOSIGNAL | MsgFlags::MSG_DONTWAIT;
     until("the deaf client is dropped", || {

@@ -1,5 +1,5 @@
-//! PostgreSQL itself under a guard: busy backends die with it, and the shared-memory interlock
-//! still keeps a second postmaster off the data directory.
+//! Tests PostgreSQL under a guard: busy backends die with the guard, and the shared memory
+//! interlock still keeps a second postmaster out of the data directory.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -36,7 +36,7 @@ impl Server {
 
     fn spec(&self, log: &str) -> StartSpec {
         let dir = self.scene.dir().to_str().expect("text");
-        // PostgreSQL finds its installation by its own name.
+        // PostgreSQL locates its installation from `argv[0]`.
         let program = postgres_program("postgres");
         let program = program.to_str().expect("text");
         let argv = [program, "-D", &format!("{dir}/data"), "-k", dir, "-c", "listen_addresses="]
@@ -60,7 +60,7 @@ impl Server {
         done.status.success().then(|| String::from_utf8_lossy(&done.stdout).trim().to_owned())
     }
 
-    /// Runs `sql` in a session of its own, for as long as it takes.
+    /// Runs `sql` in a background `psql` session.
     fn session(&self, sql: &str) -> std::process::Child {
         use std::os::unix::process::CommandExt;
         let mut command = Command::new(postgres_program("psql"));
@@ -104,7 +104,7 @@ async fn busy_backends_die_with_the_guard() {
             stop(tree.guard_pid).await;
             stop(tree.init_pid).await;
         } else {
-            // The case that needs a fence: without its postmaster a backend would go on.
+            // This case needs fencing: a backend would keep running without its postmaster.
             stop(postmaster).await;
             send(tree.guard_pid, libc::SIGKILL);
         }
@@ -112,13 +112,14 @@ async fn busy_backends_die_with_the_guard() {
         for session in &mut sessions {
             session.wait().expect("a session whose server is gone ends");
         }
-        // The data directory is as good as after any crash, the stale postmaster.pid is harmless.
+        // The data directory is in the state of an ordinary crash, and the stale `postmaster.pid`
+        // is harmless.
         quorate_guard::prove_empty(&server.scene.run_dir(), false, super::harness::SOON)
             .await
             .expect("proof");
     }
     let tree = server.start().await;
-    // A fast shutdown in order, see the PostgreSQL manual, section 19.5.
+    // SIGINT requests a fast shutdown (PostgreSQL manual, section 19.5).
     tree.client.signal(libc::SIGINT).await.expect("signal");
     let ended = tree_is(&tree.client, |tree| matches!(tree, TreeState::Empty(_))).await;
     assert_eq!(ended, TreeState::Empty(Some(Exit::Code(0))));
@@ -133,8 +134,8 @@ async fn the_interlock_refuses_a_second_postmaster_of_another_namespace() {
     let pid_file = server.scene.dir().join("data/postmaster.pid");
     let honest = std::fs::read_to_string(&pid_file).expect("postmaster.pid");
     let (pid, rest) = honest.split_once('\n').expect("lines");
-    // In the second namespace the second postmaster is process 2 as well and takes the file for
-    // its own, so that only the shared memory can tell.
+    // The second postmaster is also PID 2 in its namespace and mistakes the lock file for its own.
+    // Only the shared memory reveals the first one.
     assert_eq!(pid, "2");
     for (case, text) in
         [("as is", Some(honest.clone())), ("dead", Some(format!("999999\n{rest}"))), ("gone", None)]
@@ -155,7 +156,7 @@ async fn the_interlock_refuses_a_second_postmaster_of_another_namespace() {
         until("the second guard leaves", || (!is_alive(guard_pid, guard_start)).then_some(()))
             .await;
     }
-    // The first looks after its file once a minute.
+    // Restore the file, because the first postmaster checks it once a minute.
     std::fs::write(&pid_file, &honest).expect("write");
     assert!(is_alive(tree.init_pid, tree.members[&tree.init_pid]));
     assert_eq!(server.psql("select 1").as_deref(), Some("1"));

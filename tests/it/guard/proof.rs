@@ -1,4 +1,4 @@
-//! What can be proven about the tree of a guard that is gone.
+//! Tests the exit proof for the process tree of a guard that is gone.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use quorate_guard::{Proof, ProofError, RECORD_FILE, prove_empty};
 
 use super::harness::{Running, SOON, Scene, is_alive, process, send};
 
-/// Long enough to look, too short to wait for anything.
+/// Timeout that allows one check but no real wait.
 const NOW: Duration = Duration::from_millis(50);
 
 #[tokio::test]
@@ -60,7 +60,7 @@ async fn the_end_of_a_dying_tree_is_waited_for() {
     let proof = prove_empty(&scene.run_dir(), false, SOON).await.expect("proof");
     assert_eq!(proof, Proof::Empty);
     tree.assert_empties().await;
-    // Then the directory serves again.
+    // The run directory can then be reused.
     let next = scene.spawn().await;
     assert_ne!(next.guard_id(), tree.client.guard_id());
 }
@@ -89,7 +89,7 @@ async fn other_processes_with_the_recorded_numbers_are_left_alone() {
     let pid = i32::try_from(sleep.id()).expect("a pid");
     let start = process(pid).expect("sleep").1;
 
-    // The numbers are in use again: by processes that started later.
+    // The PIDs were reused by processes that started later.
     let mut record = honest.clone();
     for who in ["guard", "init"] {
         record[format!("{who}_pid")] = pid.into();
@@ -99,7 +99,7 @@ async fn other_processes_with_the_recorded_numbers_are_left_alone() {
     let proof = prove_empty(&scene.run_dir(), true, NOW).await.expect("proof");
     assert_eq!(proof, Proof::Empty);
 
-    // Numbers that no process can have prove nothing.
+    // Impossible values prove nothing.
     for (field, value) in [
         ("init_pid", (-1).into()),
         ("guard_pid", 0.into()),
@@ -112,7 +112,7 @@ async fn other_processes_with_the_recorded_numbers_are_left_alone() {
         assert!(matches!(proof, Err(ProofError::Io { .. })), "{field}: {proof:?}");
     }
 
-    // The record is of another boot: all numbers mean nothing.
+    // The record is from another boot, so its PIDs are meaningless.
     for who in ["guard", "init"] {
         record[format!("{who}_starttime")] = start.into();
     }
@@ -126,7 +126,7 @@ async fn other_processes_with_the_recorded_numbers_are_left_alone() {
     let proof = prove_empty(&scene.run_dir(), true, NOW).await.expect("proof");
     assert_eq!(proof, Proof::NeverRan);
 
-    // The record is of another PID namespace: only the lock can be asked.
+    // The record is from another PID namespace, so only the lock can be checked.
     record = honest.clone();
     record["pid_namespace"] = "pid:[1]".into();
     scene.write_record(&record);

@@ -1,5 +1,4 @@
-//! Changes of leadership: a new cluster, a failover with a gap in the epochs, the old primary's
-//! return.
+//! Tests of promotions: a new cluster, a failover that skips epochs, and the old primary's rejoin.
 
 use std::time::{Duration, Instant};
 
@@ -23,7 +22,7 @@ async fn current_lsn(member: &mut Member) -> Lsn {
 async fn a_new_cluster_begins_as_a_sealed_standby() {
     let site = Site::new().await;
     let (mut a, _) = Member::first(&site, "a").await;
-    // Nothing is made over data.
+    // `initdb` never overwrites existing data.
     let options = initdb::Options::default();
     let (binaries, user, credentials) = (&site.binaries, &site.user, &site.credentials);
     let again = initdb::create(binaries, user, &a.layout, credentials, &options, &a.settings);
@@ -45,7 +44,7 @@ async fn a_new_cluster_begins_as_a_sealed_standby() {
     let passwords = ["admin's pass", "pl\\ica", "re wind"];
     let logs = a.logs();
     assert!(passwords.iter().all(|p| !logs.contains(p)));
-    // After a crash it is a standby again, of the same timeline.
+    // After a crash the server restarts as a standby on the same timeline.
     a.session.checkpoint(LONG).await.unwrap();
     a.stop(libc::SIGQUIT).await;
     a.start(Role::Sealed { promised: Epoch(3) }).await;
@@ -69,7 +68,7 @@ async fn a_failover_skips_epochs_and_the_old_primary_returns() {
     let sealed_c = c.seal(5).await;
     assert_eq!((sealed_b.timeline, sealed_c.timeline), (Timeline(2), Timeline(2)));
 
-    // What the old primary writes now reaches nobody.
+    // These writes of the old primary reach no standby.
     a.session.query("INSERT INTO public.t SELECT generate_series(1, 1000)").await.unwrap();
     let lost = current_lsn(&mut a).await;
     assert!(b.seal(5).await == sealed_b && sealed_b.replay < lost);
@@ -85,7 +84,7 @@ async fn a_failover_skips_epochs_and_the_old_primary_returns() {
     b.session.create_slot("quorate_c", true).await.unwrap();
     b.session.create_slot("quorate_a", true).await.unwrap();
 
-    // The other standby follows through all numbers, also when it starts anew in between.
+    // The other standby follows across the skipped timelines, and also after a restart.
     let role = c.role_following(&b, 5);
     c.become_role(role.clone()).await;
     let position = current_lsn(&mut b).await;
@@ -101,7 +100,7 @@ async fn a_failover_skips_epochs_and_the_old_primary_returns() {
     c.stop(libc::SIGINT).await;
     c.start(role).await;
 
-    // The old primary diverged: its WAL of timeline 2 goes beyond the switch.
+    // The old primary has diverged: its WAL on timeline 2 extends past the switch point.
     let wal_dir = a.layout.wal_dir();
     assert_eq!(wal::newest_timeline_at(&wal_dir, lost, SEGMENT).unwrap(), Timeline(2));
     let control = controldata::read(&site.binaries, &site.user, &a.layout.pgdata).await.unwrap();
@@ -120,13 +119,13 @@ async fn a_failover_skips_epochs_and_the_old_primary_returns() {
         let (binaries, user) = (site.binaries.clone(), site.user.clone());
         async move { rewind::rewind(&binaries, &user, &layout, &job).await.unwrap() }
     };
-    // Nobody at the source. It crashed, so its own recovery wrote a checkpoint that no other member
-    // has: it is not what it was, and marked, though it can still be rewound.
+    // The source is unreachable. Crash recovery of the target has already written a checkpoint that
+    // no other member has, so the data is marked as changed, although it can still be rewound.
     let outcome = run(job.clone(), a.layout.clone()).await;
     assert!(matches!(outcome, Outcome::Failed { touched: true, .. }), "{outcome:?}");
     assert!(a.layout.incomplete().unwrap().is_some());
     a.layout.clear_incomplete().unwrap();
-    // Data that counts for nothing as it is loses nothing by that.
+    // Foreign data counts in no quorum anyway, so it is not marked.
     job.foreign = true;
     let outcome = run(job.clone(), a.layout.clone()).await;
     assert!(matches!(outcome, Outcome::Failed { touched: false, .. }), "{outcome:?}");
@@ -146,13 +145,13 @@ async fn a_failover_skips_epochs_and_the_old_primary_returns() {
     let rows = a.session.row("SELECT count(*) AS n FROM public.t").await.unwrap();
     assert_eq!(rows.parse::<u64>("n").unwrap(), 0);
 
-    // An earlier rewind that did not finish leaves nothing to work on.
+    // Data left by an unfinished rewind cannot be rewound again.
     a.layout.mark_incomplete("x", &site.user).unwrap();
     let outcome = run(job.clone(), a.layout.clone()).await;
     assert!(matches!(outcome, Outcome::Failed { touched: false, .. }), "{outcome:?}");
     a.layout.clear_incomplete().unwrap();
 
-    // It follows now, so there is nothing to rewind, and nobody may rewind a stranger.
+    // A member that follows needs no rewind, and data of another cluster is never rewound.
     a.stop(libc::SIGINT).await;
     assert_eq!(run(job.clone(), a.layout.clone()).await, Outcome::NotRequired);
     job.expected.0 += 1;
@@ -170,18 +169,18 @@ async fn placeholders_do_not_stop_a_start() {
     a.stop(libc::SIGINT).await;
     a.start(Role::Sealed { promised: Epoch(9) }).await;
     let sealed = a.seal(9).await;
-    // It dies after it wrote the placeholders and before it was promoted.
+    // Simulate a crash between writing the placeholders and the promotion.
     let wal_dir = a.layout.wal_dir();
     let written = history::fill_below(&wal_dir, Timeline(2), Timeline(9), &site.user).unwrap();
     assert_eq!(written.len(), 6);
-    // The running standby sees them and does not follow them.
+    // The running standby does not follow the placeholder timelines.
     assert_eq!(a.seal(9).await, sealed);
     a.stop(libc::SIGQUIT).await;
     a.start(Role::Sealed { promised: Epoch(7) }).await;
     assert_eq!(a.seal(7).await, sealed);
     let promoted = a.promote(7).await;
     assert_eq!((promoted.timeline, promoted.history.parent()), (Timeline(7), Some(Timeline(2))));
-    // A number that is taken is never written twice.
+    // An existing history file is never overwritten.
     a.session.checkpoint(LONG).await.unwrap();
     a.stop(libc::SIGINT).await;
     a.start(Role::Sealed { promised: Epoch(8) }).await;
@@ -203,12 +202,12 @@ async fn only_the_switch_is_not_a_record() {
     b.await_replay(position).await;
     let sealed = b.seal(3).await;
     assert!(sealed.replay >= position && sealed.timeline == Timeline(2));
-    // The history of a timeline that begins where it stands, but nothing of it.
+    // Add the history file of a timeline that starts at the standby's LSN, without any of its WAL.
     let text = format!("1\t0/1000000\tx\n2\t{}\tx\n", sealed.replay);
     let history = b.layout.wal_dir().join("00000003.history");
     std::fs::write(&history, text).unwrap();
     assert_eq!(b.seal(3).await, sealed);
-    // After a start it is not taken for the parent of what comes next.
+    // After a restart, that timeline is not used as the parent of the next one.
     b.stop(libc::SIGQUIT).await;
     b.start(Role::Sealed { promised: Epoch(4) }).await;
     assert!(!history.exists());
@@ -224,7 +223,7 @@ async fn a_request_for_a_promotion_does_not_survive_a_start() {
     let site = Site::new().await;
     let (mut a, _) = Member::first(&site, "a").await;
     a.stop(libc::SIGINT).await;
-    // What `pg_ctl promote` leaves for the postmaster (PostgreSQL's `PROMOTE_SIGNAL_FILE`).
+    // The file that `pg_ctl promote` leaves for the postmaster (`PROMOTE_SIGNAL_FILE`).
     std::fs::write(a.layout.pgdata.join("promote"), "").unwrap();
     assert!(start::set_signal(&a.layout, &site.user, Signal::Standby).unwrap());
     assert!(!a.layout.pgdata.join("promote").exists());
@@ -243,7 +242,8 @@ async fn a_copy_replaces_only_when_it_is_whole() {
         async move { basebackup::copy(&binaries, &user, &layout, &job, |_| {}).await }
     };
     let job = b.copy_job(&a, id);
-    // Of another cluster, from nowhere, or too slow: what is there stays.
+    // A clone from another cluster, from an unreachable source or past its deadline leaves the
+    // existing data untouched.
     let mut foreign = job.clone();
     foreign.expected.0 += 1;
     let refused = copy(foreign, b.layout.clone()).await;
@@ -269,7 +269,7 @@ async fn a_copy_replaces_only_when_it_is_whole() {
     b.await_replay(position).await;
 }
 
-/// Prints how long seals and promotions take. It judges nothing: machines differ.
+/// Prints how long seals and promotions take. It asserts no limit, because machines differ.
 #[tokio::test(flavor = "multi_thread")]
 async fn times_of_seal_and_promotion() {
     let site = Site::new().await;
@@ -295,7 +295,7 @@ async fn times_of_seal_and_promotion() {
         b.become_role(Role::Primary { epoch: Epoch(epoch), read_only: false }).await;
         b.session.create_slot(&a.name.slot_name(), true).await.unwrap();
         b.session.checkpoint(LONG).await.unwrap();
-        // The old one was ahead by its shutdown checkpoint: it has to be rewound.
+        // The old primary is ahead by its shutdown checkpoint and must be rewound.
         let job = rewind::Job {
             source: b.source("rewinder"),
             expected: id,

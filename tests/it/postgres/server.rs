@@ -1,4 +1,4 @@
-//! Members of a cluster for tests: real servers, started directly instead of by a guard.
+//! Test members with real PostgreSQL servers that are started directly, without a guard.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -27,13 +27,13 @@ use quorate_postgres::{files, history, initdb, manual_edits, wal};
 use quorate_types::shown::StandbyStatus;
 use quorate_types::{ClusterName, Epoch, Lsn, MemberName, SystemId, Timeline, WallMillis};
 
-/// Longest time that anything here may take. Nothing waits for as long unless it is broken.
+/// Timeout for every wait. It is reached only if something is broken.
 pub const LONG: Duration = Duration::from_secs(60);
 
-/// Segments of one mebibyte keep the tests' disk use small.
+/// WAL segment size. 1 MiB keeps the disk usage of the tests small.
 pub const SEGMENT: u64 = 1 << 20;
 
-/// Waits until `ready` gives a value; fails after [`LONG`].
+/// Polls `ready` until it returns a value. Panics after [`LONG`].
 pub async fn eventually<T, F: Future<Output = Option<T>>>(
     what: &str,
     mut ready: impl FnMut() -> F,
@@ -52,7 +52,7 @@ pub async fn eventually<T, F: Future<Output = Option<T>>>(
     }
 }
 
-/// The places and programs that all members of a test share.
+/// Directory, OS user, binaries and credentials shared by all members of a test.
 pub struct Site {
     pub root: tempfile::TempDir,
     pub user: OsUser,
@@ -79,14 +79,14 @@ impl Site {
     }
 }
 
-/// Where the log of a sealed standby ends, and which timeline wrote the last byte before that.
+/// End of a sealed standby's WAL, and the timeline of the last byte before it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sealed {
     pub replay: Lsn,
     pub timeline: Timeline,
 }
 
-/// A promoted server: its new timeline, where that begins, and its ancestors.
+/// Result of a promotion: the new timeline, its start LSN and its history.
 #[derive(Debug)]
 pub struct Promoted {
     pub timeline: Timeline,
@@ -94,7 +94,7 @@ pub struct Promoted {
     pub history: history::History,
 }
 
-/// One member; its server is stopped when it is dropped.
+/// A test member. Its server is stopped on drop.
 pub struct Member {
     pub name: MemberName,
     pub layout: Layout,
@@ -167,7 +167,7 @@ impl Member {
         Self { name, layout, settings, rules, session, user, binaries, server: None }
     }
 
-    /// A member whose new data directory has served as the sealed standby it was started as.
+    /// Runs `initdb` for a new member and starts it as a sealed standby.
     pub async fn first(site: &Site, name: &str) -> (Self, SystemId) {
         let mut member = Self::new(site, name);
         let options = initdb::Options { segment_mib: 1, ..initdb::Options::default() };
@@ -185,7 +185,7 @@ impl Member {
         (member, control.system_id)
     }
 
-    /// Where this member can be copied or rewound from, as `user`.
+    /// Returns the connection parameters for cloning or rewinding from this member as `user`.
     pub fn source(&self, user: &str) -> Source {
         Source {
             host: "127.0.0.1".into(),
@@ -211,7 +211,7 @@ impl Member {
         }
     }
 
-    /// A copy of `primary` through this member's slot there.
+    /// Returns a job that clones `primary` through this member's replication slot.
     pub fn copy_job(&self, primary: &Member, expected: SystemId) -> basebackup::Job {
         basebackup::Job {
             source: primary.source("replicator"),
@@ -228,7 +228,7 @@ impl Member {
         }
     }
 
-    /// Copies `primary` with a slot and follows it.
+    /// Clones `primary` through a new slot and starts as its standby.
     pub async fn copy_of(
         site: &Site,
         name: &str,
@@ -251,7 +251,7 @@ impl Member {
         member
     }
 
-    /// Writes the files and starts the server as a standby, as every start of ours is.
+    /// Writes the configuration and starts the server as a standby, as the agent always does.
     pub async fn start(&mut self, role: Role) {
         assert!(self.server.is_none());
         self.settings.role = role;
@@ -296,7 +296,7 @@ impl Member {
         self.server = Some(command.spawn().unwrap());
     }
 
-    /// Process id of the postmaster.
+    /// Returns the PID of the postmaster, or 0 if none runs.
     pub fn pid(&self) -> i32 {
         self.server.as_ref().map_or(0, |s| s.id() as i32)
     }
@@ -309,7 +309,7 @@ impl Member {
         }
     }
 
-    /// Ends the server: fast (SIGINT) or as in a crash (SIGQUIT).
+    /// Stops the server with SIGINT (fast shutdown) or SIGQUIT (like a crash).
     pub async fn stop(&mut self, signal: i32) {
         self.session.close();
         self.signal(signal);
@@ -321,7 +321,7 @@ impl Member {
         .await;
     }
 
-    /// Writes the settings of `role` under the running server and reloads.
+    /// Writes the settings of `role` and reloads the running server.
     pub async fn become_role(&mut self, role: Role) {
         self.settings.role = role;
         let installed = start::install(
@@ -344,7 +344,7 @@ impl Member {
         self.try_seal(epoch, LONG).await.unwrap()
     }
 
-    /// The same, with so much time for it. Where it was not enough: what the standby showed last.
+    /// Seals the standby within `deadline`. On timeout, returns the last observed status.
     pub async fn try_seal(
         &mut self,
         epoch: u64,
@@ -362,7 +362,7 @@ impl Member {
         Ok(Sealed { replay, timeline })
     }
 
-    /// Promotes the sealed standby to `epoch` and lets it be written to.
+    /// Promotes the sealed standby to `epoch` and opens it for writes.
     pub async fn promote(&mut self, epoch: u64) -> Promoted {
         self.become_role(Role::Primary { epoch: Epoch(epoch), read_only: true }).await;
         let promoted = self.try_promote(epoch).await.unwrap();
@@ -370,7 +370,7 @@ impl Member {
         promoted
     }
 
-    /// Promotes only.
+    /// Promotes without changing the settings.
     pub async fn try_promote(&mut self, epoch: u64) -> Result<Promoted, promote::Error> {
         let mut server = self.server();
         let turned = promote::turn::<BootRuntime, _>(&mut server, Epoch(epoch));
@@ -380,12 +380,12 @@ impl Member {
         Ok(Promoted { timeline, start: history.start(), history })
     }
 
-    /// The server as the steps of a change of leadership see it.
+    /// Returns the server handle that the failover steps use.
     pub fn server(&mut self) -> Server<'_> {
         Server::new(&mut self.session, &self.layout, &self.user)
     }
 
-    /// Sets who must confirm commits, without the barrier.
+    /// Sets the synchronous standbys, without a barrier.
     pub fn set_synchronous(&mut self, count: u32, members: &[&Member]) {
         let members = members.iter().map(|m| m.name.clone().into()).collect();
         self.settings.synchronous = Synchronous::Any { count, members };
@@ -409,7 +409,7 @@ impl Member {
         }
     }
 
-    /// Everything that the server has logged.
+    /// Returns the complete server log.
     pub fn logs(&self) -> String {
         read_logs(&self.layout.log_dir)
     }
@@ -422,7 +422,7 @@ fn read_logs(dir: &Path) -> String {
 
 impl Drop for Member {
     fn drop(&mut self) {
-        // A stopped process takes no other signal than these.
+        // A stopped process must be resumed before it can handle SIGQUIT.
         self.signal(libc::SIGCONT);
         self.signal(libc::SIGQUIT);
         if let Some(mut server) = self.server.take() {

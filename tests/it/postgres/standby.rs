@@ -1,4 +1,4 @@
-//! Standbys: the seal against sessions that hold replay up, and the barrier.
+//! Tests sealing a standby while sessions block replay, and the barrier.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ async fn commit(session: &mut Session, deadline: Duration) -> Result<Lsn, Error>
     rows.last().unwrap().lsn("lsn")
 }
 
-/// A session that is not one of ours: it has another application name.
+/// Opens a client connection whose `application_name` is not the agent's.
 async fn stranger(target: &Target) -> Connection {
     let connection = Connection::open(target, LONG).await.unwrap();
     let name = "SET application_name = 'stranger'; SET synchronous_commit = on; \
@@ -66,14 +66,14 @@ async fn a_seal_gets_past_sessions_and_pauses() {
     let sealed = b.seal(3).await;
     assert!(sealed.replay >= dropped, "{sealed:?}, {dropped}");
 
-    // The same with a pause.
+    // Sealing also works while replay is paused.
     let role = b.role_following(&a, 3);
     b.become_role(role).await;
     b.session.query("SELECT pg_wal_replay_pause()").await.unwrap();
     b.seal(4).await;
     assert!(!b.session.standby_status().await.unwrap().replay_paused);
 
-    // A standby cannot write a barrier, and the session is of use after that.
+    // A standby cannot write a barrier record, and the session stays usable after the error.
     let refused = b.session.emit_local().await;
     assert!(matches!(refused, Err(Error::Server { .. })), "{refused:?}");
     assert!(b.session.is_in_recovery().await.unwrap());
@@ -86,7 +86,8 @@ async fn a_seal_gets_past_sessions_and_pauses() {
     assert!(!auto.contains("primary_conninfo"), "{auto}");
 }
 
-/// One record can take long: the position stands still, and the standby works all the same.
+/// Replaying one record can take long. The LSN does not advance, but the standby is still seen to
+/// make progress.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_that_replays_one_long_record_is_seen_to_work() {
     const LOOK: Duration = Duration::from_millis(50);
@@ -95,14 +96,14 @@ async fn a_standby_that_replays_one_long_record_is_seen_to_work() {
     a.seal(2).await;
     a.promote(2).await;
     let mut b = Member::copy_of(&site, "b", &mut a, id, 2).await;
-    // Many files, each of which is synced when they are copied.
+    // Create many files, each of which is fsynced when the database is copied.
     a.session.query("CREATE DATABASE many").await.unwrap();
     let target = Target { dbname: "many".to_owned(), ..a.session.target().clone() };
     let tables = "DO $$ BEGIN FOR i IN 1..1500 LOOP \
                   EXECUTE format('CREATE TABLE public.t%s (a text PRIMARY KEY)', i); \
                   IF i % 50 = 0 THEN COMMIT; END IF; END LOOP; END $$";
     let mut many = Session::new(target, LONG);
-    // On a busy machine all this takes longer than a statement of ours may.
+    // On a busy machine this exceeds the agent's statement timeout.
     many.query("SET statement_timeout = 0").await.unwrap();
     many.query(tables).await.unwrap();
     drop(many);
@@ -124,7 +125,7 @@ async fn a_standby_that_replays_one_long_record_is_seen_to_work() {
     let sealed = loop {
         match b.try_seal(3, LOOK * 2).await {
             Ok(sealed) => break sealed,
-            // A busy machine may not even answer in that time.
+            // A busy machine may not respond within the deadline at all.
             Err(None) => {}
             Err(Some(last)) => {
                 works += u32::from(replay::gets_on(&last, b.pid(), None, LOOK).await.unwrap());
@@ -132,7 +133,7 @@ async fn a_standby_that_replays_one_long_record_is_seen_to_work() {
         }
     };
     assert!(works > 0 && sealed.replay >= created, "{works}, {sealed:?}");
-    // One that waits for more does not.
+    // A standby that waits for more WAL makes no progress.
     let rests = b.session.standby_status().await.unwrap();
     assert!(!replay::gets_on(&rests, b.pid(), None, LOOK).await.unwrap(), "{rests:?}");
 }
@@ -165,7 +166,7 @@ async fn the_barrier_counts_slots_and_not_names() {
     assert_eq!(ended.len(), 2);
     let after = a.session.primary_status().await.unwrap();
     assert!(after.walsenders.iter().all(|w| before.walsenders.iter().all(|o| o.pid != w.pid)));
-    // Nobody is left that began before.
+    // No walsender from before the change is left.
     let again = refresh_walsenders::<BootRuntime, _>(&mut a.server(), &names, &mut old, LONG)
         .await
         .unwrap();
@@ -180,7 +181,7 @@ async fn the_barrier_counts_slots_and_not_names() {
         confirm_flush::<BootRuntime, _>(&mut a.server(), lsn, 2, &confirmers, LONG).await.unwrap();
     assert_eq!(confirmed.len(), 2);
 
-    // One is stopped: two confirmations do not come, one does.
+    // With one standby stopped, only one acknowledgment arrives.
     b.stop(libc::SIGINT).await;
     let lsn = a.session.emit_local().await.unwrap();
     let short = Duration::from_millis(300);
@@ -191,12 +192,12 @@ async fn the_barrier_counts_slots_and_not_names() {
     let three = confirm_flush::<BootRuntime, _>(&mut a.server(), lsn, 3, &confirmers, LONG).await;
     assert!(matches!(three, Err(barrier::Error::Impossible { .. })));
 
-    // PostgreSQL's own wait does not end either.
+    // A synchronous commit blocks too.
     let late = commit(&mut a.session, short).await;
     assert!(matches!(late, Err(Error::Deadline(_))), "{late:?}");
 
-    // A stranger that calls itself like the one that is missing releases PostgreSQL's own wait,
-    // but for the barrier it is nobody.
+    // An impostor with the name of the stopped standby satisfies a synchronous commit, but does not
+    // count for the barrier.
     let mut conninfo = a.source("replicator").conninfo(None, b.name.as_str());
     conninfo.push_str(" replication=true");
     let to = site.root.path().join("stranger");
@@ -223,7 +224,7 @@ async fn the_barrier_counts_slots_and_not_names() {
     assert!(matches!(two, Err(barrier::Error::Unconfirmed { .. })), "{two:?}");
     receiver.abort();
 
-    // Slots.
+    // Creating, dropping and advancing slots.
     assert!(a.session.slots().await.unwrap().contains_key("quorate_b"));
     a.session.drop_slot("quorate_b").await.unwrap();
     assert!(!a.session.drop_slot("quorate_b").await.unwrap());

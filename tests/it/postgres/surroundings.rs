@@ -1,4 +1,4 @@
-//! Settings, probes and the checks before a start.
+//! Tests of settings validation, health probes and preflight checks.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -13,7 +13,8 @@ use quorate_types::{Epoch, SystemId};
 
 use super::server::{LONG, Member, Site};
 
-/// A path may leave the data directory: PostgreSQL takes it, so the check before a change does.
+/// PostgreSQL accepts relative paths that leave the data directory, so validation must accept them
+/// too.
 #[tokio::test(flavor = "multi_thread")]
 async fn files_beside_the_data_are_found_by_a_relative_path() {
     let site = Site::new().await;
@@ -78,7 +79,7 @@ async fn settings_arrive_as_they_were_meant() {
             "{error}"
         );
     }
-    // What only a start would find out, with the server running.
+    // Errors that only a start would reveal are found while the server runs.
     for (name, value, said) in [
         ("ssl", "on", "server.crt"),
         ("shared_preload_libraries", "pg_stat_statements, nope", "names library \"nope\""),
@@ -96,24 +97,25 @@ async fn settings_arrive_as_they_were_meant() {
     assert!(!a.layout.pgdata.join("quorate.check.conf").exists());
     assert!(!a.layout.run_dir.join("dry-start").exists());
     assert_eq!(dry_start::would_say(&site.binaries, &site.user, &a.layout).await.unwrap(), None);
-    // A fault that is there already is told as one, and is no fault of another change.
+    // An existing error is reported, but is not blamed on an unrelated change.
     let base = a.layout.pgdata.join("postgresql.base.conf");
     let text = std::fs::read_to_string(&base).unwrap();
     std::fs::write(&base, format!("{text}ssl = on\n")).unwrap();
     let said = dry_start::would_say(&site.binaries, &site.user, &a.layout).await.unwrap();
-    // Before 15 there is no dry start.
+    // Dry starts need PostgreSQL 15 or later.
     let dry = site.binaries.major() >= 15;
     assert_eq!(said.is_some_and(|said| said.contains("server.crt")), dry);
     check("work_mem", "8MB").await.unwrap();
     std::fs::write(&base, text).unwrap();
 
-    // A setting that WAL has been written with cannot be lowered: it is raised and reported.
+    // A setting cannot be lower than the value that the WAL was written with, so it is raised and
+    // reported.
     a.stop(libc::SIGINT).await;
     a.settings.operator.insert("max_connections".into(), "15".into());
     a.start(Role::Sealed { promised: Epoch(2) }).await;
     assert_eq!(a.session.setting("max_connections").await.unwrap().unwrap(), "20");
 
-    // What ALTER SYSTEM set of ours is gone after the next start.
+    // `ALTER SYSTEM` values of managed settings are removed at the next start.
     a.session.query("ALTER SYSTEM SET restart_after_crash = on").await.unwrap();
     a.session.query("ALTER SYSTEM SET work_mem = '7MB'").await.unwrap();
     a.stop(libc::SIGINT).await;

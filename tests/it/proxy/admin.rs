@@ -1,10 +1,10 @@
-//! `hactl proxy`, with proxies on nodes and on an application host.
+//! Tests `hactl proxy` with proxies on nodes and on an application host.
 
 use serde_json::Value;
 
 use super::*;
 
-/// The results of a command that every proxy has confirmed.
+/// Runs a `hactl proxy` command that every proxy must complete, and returns the results.
 async fn run(cluster: &Cluster, arguments: &[&str]) -> Vec<Value> {
     let answer = cluster.hactl(&[&["proxy", "-o", "json"], arguments].concat()).await;
     assert_eq!(answer.code, 0, "{answer:?}");

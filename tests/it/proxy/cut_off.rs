@@ -1,4 +1,4 @@
-//! The proxy on a primary that is cut off from the other nodes, but not from its clients.
+//! Tests the proxy on a primary that is partitioned from the other nodes but not from its clients.
 
 use futures_util::future::join_all;
 use quorate_harness::{
@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use super::{AUTO, POOL, RW, enter, port};
 
-/// The status code of `GET /primary`; `None` while the daemon does not listen.
+/// Returns the status code of `GET /primary`, or `None` while the daemon is not listening.
 async fn primary_check(node: &Node) -> Option<String> {
     let mut stream = TcpStream::connect((node.host.as_str(), 8008)).await.ok()?;
     stream.write_all(b"GET /primary HTTP/1.0\r\n\r\n").await.ok()?;
@@ -23,7 +23,8 @@ async fn primary_check(node: &Node) -> Option<String> {
 fn a_cut_off_primary_answers_no_client_of_its_proxy() {
     PrivateNetwork::run(3, |network| async {
         let cluster = vec!["early_takeover = true".to_owned()];
-        // The old primary outlives the failover, and a slow restart of its daemon, on any machine.
+        // Long enough that the old primary outlives the failover and a slow daemon restart on any
+        // machine.
         let timing = vec!["ttl_ms = 30000".to_owned(), "suspect_ms = 20000".to_owned()];
         let options = Options { cluster, timing, proxies: true, ..Options::default() };
         let cluster = Cluster::start_on("a_cut_off_primary_answers", network, &options).await;
@@ -41,7 +42,7 @@ fn a_cut_off_primary_answers_no_client_of_its_proxy() {
         })
         .await;
         cluster.healed().await;
-        // A port that has never answered may be behind a firewall, so its silence proves nothing.
+        // A port that has never responded may be firewalled, so a timeout on it proves nothing.
         until("the new daemon has reached both standbys", HEAL, || async {
             let log = old.daemon_log();
             (log[logged..].matches("monitoring the connection").count() == 2).then_some(())
@@ -67,7 +68,8 @@ fn a_cut_off_primary_answers_no_client_of_its_proxy() {
             client.rows(&format!("DELETE FROM grants WHERE n = {n} RETURNING n")).await
         });
         let mut deletes = std::pin::pin!(join_all(deletes));
-        // The old primary still runs, and tells a direct client that there is nothing to delete.
+        // The old primary still runs and gives a direct client the stale answer that there is
+        // nothing to delete.
         let direct = async { enter(old.sql()).await.must("DELETE FROM grants RETURNING n").await };
         tokio::select! {
             biased;
@@ -76,7 +78,7 @@ fn a_cut_off_primary_answers_no_client_of_its_proxy() {
         }
         cluster.network().heal(old.index);
         for deleted in timeout(HEAL, deletes).await.expect("an outcome") {
-            // A session moves to the new primary or ends.
+            // Each session either moves to the new primary or is closed.
             assert!(deleted.as_ref().map_or(true, |rows| rows.len() == 1), "{deleted:?}");
         }
         assert!(cluster.healed().await.epoch() > before.epoch());

@@ -1,4 +1,5 @@
-//! Clients that do without the proxy, as the manual has it.
+//! Tests the manual's setups that do not use the proxy: multi-host JDBC URLs, and PgBouncer with a
+//! virtual IP.
 
 use std::path::Path;
 use std::process::Output;
@@ -8,21 +9,20 @@ use quorate_harness::{PrivateNetwork, free_port, hactl_bin};
 
 use super::*;
 
-/// The address that moves with the primary.
 const ADDRESS: &str = "10.99.0.200";
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// A block of the manual that has this text.
+/// Returns the code block of the manual that contains the given text.
 fn manual(with: &str) -> String {
     let page = fs::read_to_string(root().join("docs/routing.md")).expect("the manual");
     let block = page.split("\n```").find(|block| block.contains(with)).expect(with);
     block.split_once('\n').expect("lines").1.to_owned()
 }
 
-/// Runs a program as the user of the application.
+/// Runs a program with the application's database credentials.
 async fn run(mut command: Command) -> Output {
     command.env("PGUSER", APP_USER).env("PGPASSWORD", APP_PASSWORD).stdin(Stdio::null());
     let runs = tokio::task::spawn_blocking(move || command.output());
@@ -58,7 +58,7 @@ async fn jdbc_finds_the_primary_among_several_hosts() {
     until("it finds the next primary", HEAL, finds).await;
 }
 
-/// With the configuration of the manual, but for addresses and users.
+/// Starts PgBouncer with the manual's configuration, adapted for addresses and users.
 fn pgbouncer(dir: &Path, port: u16, to: &Endpoint) -> Program {
     let (users, file) = (dir.join("users"), dir.join("pgbouncer.ini"));
     put(&users, &format!("\"{APP_USER}\" \"{APP_PASSWORD}\"\n"), 0o644);
@@ -71,7 +71,7 @@ fn pgbouncer(dir: &Path, port: u16, to: &Endpoint) -> Program {
     let paths = ["/usr/sbin/pgbouncer", "/usr/bin/pgbouncer"].map(Path::new);
     let path = paths.into_iter().find(|path| path.exists()).expect("PgBouncer: make setup");
     let mut command = Command::new(path);
-    // It does not run as root.
+    // PgBouncer refuses to run as root.
     if nix::unistd::geteuid().is_root() {
         command.args(["-u", "postgres"]);
     }
@@ -102,7 +102,7 @@ fn pgbouncer_is_paused_around_a_switchover_and_no_client_notices() {
         let (stop, done) = (AtomicBool::new(false), AtomicUsize::new(0));
         let works = async {
             while !stop.load(Ordering::Relaxed) {
-                // Only a primary gives out the number of a transaction.
+                // Only a primary can assign a transaction ID.
                 let writes = client.rows("BEGIN; SELECT txid_current(), pg_sleep(0.01); COMMIT");
                 tokio::time::timeout(2 * HEAL, writes).await.expect("an answer").expect("no error");
                 done.fetch_add(1, Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! Options, metrics and files that release b3ad1af added.
+//! Compatibility tests for the options, metrics and files that release b3ad1af added.
 
 use quorate_config::{Config, ProxyHost};
 use quorate_domain::backup::Note;

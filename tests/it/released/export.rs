@@ -1,4 +1,4 @@
-//! The commands for exports and retention, on a repository that an earlier release wrote.
+//! Tests the export and retention commands on a repository written by an earlier release.
 
 use std::path::Path;
 use std::process::Command;
@@ -53,8 +53,8 @@ async fn an_export_restores_across_timelines_and_backups_expire_by_hand() {
     let left = backup(&["list", "-o", "json"], 0).await.json().unwrap();
     assert_eq!(left[0]["backups"].as_array().map(Vec::len), Some(1), "{left}");
 
-    // From here on there is only PostgreSQL. Without hot standby, pg_ctl returns before the end of
-    // the recovery.
+    // The rest uses only PostgreSQL. Without hot standby, `pg_ctl` returns before recovery has
+    // finished.
     let command = format!("restore_command = 'cp {}/%f %p'", path("wal"));
     shell(
         root,

@@ -1,7 +1,9 @@
-//! What scripts rely on: commands, options, exit codes, and output for programs.
+//! Compatibility tests for what scripts rely on: commands, options, exit codes and machine-readable
+//! output.
 //!
-//! With `QUORATE_RELEASED_BIN`, which `scripts/upgrade-test.sh` sets, the released `hactl` is asked
-//! instead of today's: the files say what it does, and it understands today's servers.
+//! If `QUORATE_RELEASED_BIN` is set, as by `scripts/upgrade-test.sh`, the released `hactl` runs
+//! instead of the current one. That verifies the fixtures, and that the old client understands
+//! current servers.
 
 #![allow(clippy::disallowed_methods)] // it runs processes beside servers
 
@@ -26,14 +28,14 @@ fn program(name: &str) -> Command {
     command
 }
 
-/// Runs `hactl` beside the servers, which live in this process.
+/// Runs `hactl` on a blocking thread, because the fake servers run in this process.
 async fn hactl(endpoint: &str, arguments: &str) -> Output {
     let mut command = program("hactl");
     command.args(arguments.split_whitespace()).env("HACTL_ENDPOINTS", endpoint);
     tokio::task::spawn_blocking(move || command.output().expect("hactl")).await.unwrap()
 }
 
-/// Programs find what they found: every key is there, with a value of the same kind.
+/// Every JSON key of the released output still exists, with a value of the same type.
 #[tokio::test]
 async fn output_for_programs_keeps_its_shape() {
     let leader = Served::new(Fake::leader()).await;
@@ -46,8 +48,8 @@ async fn output_for_programs_keeps_its_shape() {
     }
 }
 
-/// Where `now` lacks a key of `then`, or has something of another kind there. Lists are alike where
-/// their first elements are.
+/// Returns the first path at which `now` lacks a key of `then` or has another type. Arrays are
+/// compared by their first elements.
 fn other_shape(then: &Value, now: &Value, at: &str) -> Option<String> {
     match (then, now) {
         (Value::Object(then), Value::Object(now)) => then.iter().find_map(|(key, then)| {
@@ -67,7 +69,7 @@ fn other_shape(then: &Value, now: &Value, at: &str) -> Option<String> {
     }
 }
 
-/// Each line of the file is an exit code, who is asked, and the command. They are run in order.
+/// Each line of the file has an exit code, the target and the command. The lines run in order.
 #[tokio::test]
 async fn every_exit_code_is_kept() {
     let leader = Served::new(Fake::leader()).await;
@@ -107,7 +109,7 @@ async fn both_keys_of_its_configuration_are_taken() {
     assert!(said.contains("cluster.exists") && said.contains("nope"), "{said}");
 }
 
-/// Commands with their options, by the completions that the program writes of itself.
+/// Returns the options of every command, parsed from the program's bash completions.
 fn options(name: &str) -> BTreeMap<String, BTreeSet<String>> {
     let place = tempfile::tempdir().unwrap();
     let written = program(name).arg("manual").arg(place.path()).status().expect("a program");

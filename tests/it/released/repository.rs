@@ -1,4 +1,4 @@
-//! A backup repository that an earlier release wrote is restored, and written to.
+//! Restores from and writes to a backup repository created by an earlier release.
 
 use std::path::Path;
 use std::process::Command;
@@ -26,7 +26,7 @@ pub(super) fn has_fixture_major() -> bool {
     String::from_utf8_lossy(&version.stdout).contains(&format!("(PostgreSQL) {MAJOR}."))
 }
 
-/// Restores with a printed key alone. Returns the data directory.
+/// Restores with only an exported encryption key, and returns the data directory.
 async fn restore(root: &Path, name: &str, key: &str, target: &[&str]) -> Result<String, Hactl> {
     let path = |name: &str| root.join(name).to_str().unwrap().to_owned();
     let (config, key_file, data) = (path("restore.toml"), path("key.txt"), path(name));
@@ -58,7 +58,7 @@ fn member(root: &Path, data: &str) -> Member {
     }
 }
 
-/// Changes the table, and archives the WAL of that. Returns the new checksum.
+/// Changes the table, archives the resulting WAL, and returns the new checksum.
 async fn change_and_archive(member: &Member, place: &Place, id: u32) -> String {
     let sql = format!(
         "BEGIN; INSERT INTO accounts VALUES ({id}, 'new'); COMMIT; {CHECKSUM}; SELECT pg_current_wal_flush_lsn(); \
@@ -122,7 +122,7 @@ async fn a_released_repository_restores_and_takes_new_wal_and_a_new_key() {
     let data = restore(root, "rotated", &printed, &[]).await.unwrap();
     assert_eq!(restored::query(&data, CHECKSUM), checksum);
 
-    // The earlier key still reaches the earlier data, but is never silently used for the latest.
+    // The old key still restores older data, but is never silently used for the latest.
     let refused = restore(root, "refused", &key, &[]).await.unwrap_err();
     assert!(refused.stderr.contains("newer encryption key"), "{refused:?}");
     let data = restore(root, "earlier", &key, &["--lsn", lsn]).await.unwrap();

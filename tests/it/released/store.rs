@@ -1,4 +1,5 @@
-//! What a controller of the released version has on disk opens whole, and a controller goes on from it.
+//! Tests that the Raft store of a released version opens completely and that a controller can start
+//! from it.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use tempfile::TempDir;
 use super::{dir, json, missing};
 use crate::raft_group::{Rt, SHORT, add, run, until};
 
-/// The one controller of a group has nobody to talk to.
+/// Transport of a single-node group. Every call fails.
 struct Nobody;
 
 impl Transport for Nobody {
@@ -50,7 +51,7 @@ fn start_controller_from(archive: &str) {
     let known = read_learned(place.path()).unwrap();
     assert_eq!((known.len(), known[0].id, known[0].name.as_str()), (1, 1, "n1"));
 
-    // The released `hactl` has saved what is in the store.
+    // The released `hactl` saved this snapshot of the store.
     let saved = Saved::load(&place.path().join("main.snapshot")).unwrap_or_else(|e| panic!("{e}"));
     let engine = KvRocks::open(&place.path().join("raft")).unwrap_or_else(|e| panic!("{e}"));
     let engine: Arc<dyn KvEngine> = Arc::new(engine);

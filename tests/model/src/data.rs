@@ -1,15 +1,16 @@
-//! The data part: no acknowledged write is lost, and none that was seen, whatever clocks do.
+//! Model of data safety: no acknowledged or observed write is lost, regardless of clocks.
 //!
-//! Two or three members and one cluster. What is agreed is production's `ClusterState`, changed by
-//! production's `apply` alone; what a member does is what production's `desired` and `reconcile`
-//! say; who may be promoted is what `candidate` and `sync` say. The rest is written down here as
-//! production and PostgreSQL do it: WAL as a list of records, streaming, walsenders each with the
-//! setting that it has read, acknowledgements, seals, promotions, barriers, rewinds, copies.
+//! The model has one cluster with two or three members. The committed state is production's
+//! `ClusterState`, changed only by production's `apply`. Members act as production's `desired` and
+//! `reconcile` decide, and `candidate` and `sync` decide who may be promoted. The rest is modeled
+//! here after production and PostgreSQL: WAL as a list of records, streaming, walsenders that each
+//! have their own copy of the setting, acknowledgments, seals, promotions, barriers, rewinds and
+//! clones.
 //!
-//! There is no time. A lease that was acknowledged once never ends by itself, and an epoch that is
-//! closed may be granted anew at once: clocks are as bad as can be. Any message may be late, so a
-//! member acts on the last state that it heard of, however old; proposals rest on any part of what
-//! was ever reported. Leases, Raft and guards are the other part's matter.
+//! Time is not modeled. A lease that was acknowledged once never expires, and a closed epoch can be
+//! followed by a new grant immediately, which is the worst case for clocks. Any message may be
+//! delayed, so a member acts on the last state that it received, however old, and proposals may
+//! rest on any subset of past reports. Leases, Raft and guards belong to the lease model.
 
 mod act;
 mod agreed;

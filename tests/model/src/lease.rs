@@ -1,14 +1,14 @@
-//! Leases: that at most one member writes.
+//! Model of leases: at most one member accepts writes.
 //!
-//! Three controllers with a Raft group in the abstract, two or three members with guard, agent and
-//! record. What production decides by pure code is decided by that code here: `apply`, `plan` with
-//! the ledger, `desired`, `reconcile`, the record, the lease arithmetic. The rest is written down
-//! as production does it: Raft, the read barrier, the answer to a renewal, the guard, the steps of
-//! the agent's worker.
+//! It has three controllers in an abstract Raft group, and two or three members, each with a guard,
+//! an agent and a record. Production's pure code makes its decisions here too: `apply`, `plan` with
+//! the ledger, `desired`, `reconcile`, the record and the lease arithmetic. The rest is modeled
+//! after production: Raft, the read barrier, the reply to a renewal, the guard and the steps of the
+//! agent's worker.
 //!
-//! Any message may be lost or late, any process may be slow: whatever can happen next may also
-//! never happen. Terms, epochs, lives of guards and restarts of agents are bounded; true time is
-//! not, since only differences are kept.
+//! Any message may be lost or delayed and any process may be slow, so an enabled action may never
+//! happen. Terms, epochs, guard incarnations and agent restarts are bounded. Real time is not,
+//! since only ages are stored.
 
 mod clocks;
 mod heal;
@@ -32,32 +32,32 @@ use state::{Ledger, Member, Node, Phase, Proc, Record, Renewal, State, Tree};
 
 pub use runs::{mutations, run};
 
-/// A rule that lives outside of the domain code, and can be left out here.
+/// A rule outside the domain code that the model can disable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rule {
     /// A proven stop is final: the epoch is never run again.
     StopFinal,
     /// A stop is reported only once the process tree is proven empty.
     ProofBeforeReport,
-    /// A leader acknowledges only after an entry of its own term is committed.
+    /// A leader acknowledges renewals only after an entry of its own term is committed.
     OwnTermBeforeAnswer,
     /// Raft: a new leader appends an entry of its own at once.
     FirstEntry,
     /// Raft: a leader counts replicas of entries of its own term only.
     OwnTermCommit,
-    /// Epoch and closed are checked in the state that the barrier gives.
+    /// The epoch and its closed flag are checked in the state after the read barrier.
     CheckAfterBarrier,
     /// The barrier begins after the renewal's arrival.
     BarrierAfterArrival,
-    /// The acknowledgement waits for the barrier.
+    /// The acknowledgment waits for the barrier.
     WaitForBarrier,
-    /// A renewal names the life of the guard, and that is compared.
+    /// A renewal names the guard's incarnation, which the leader checks.
     GuardInRenewal,
     /// A lease counts from before its renewal was sent.
     LeaseFromSending,
     /// A grant gives no lease: the first renewal does.
     LeaseByRenewal,
-    /// A grant is decided on a close that is committed.
+    /// A grant is decided only after the close is committed.
     CloseCommitted,
     /// The kernel's timer kills the process tree at the end of the lease.
     GuardTimer,
@@ -65,57 +65,55 @@ pub enum Rule {
     ArmBeforeLease,
 }
 
-/// Where an exploration starts.
+/// Initial states of an exploration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Start {
-    /// From the grant of [`FIRST_EPOCH`]; and from two states that follow from it, which makes what
-    /// comes after them shorter.
+    /// The grant of [`FIRST_EPOCH`], plus two states reachable from it that shorten later traces.
     Anywhere,
-    /// Where that epoch is closed already, and its holder has not heard of it.
+    /// That epoch is already closed, and its holder does not know it yet.
     Closed,
 }
 
-/// How far an exploration goes.
+/// Bounds of a lease model exploration.
 #[derive(Debug, Clone, Copy)]
 pub struct Bounds {
-    /// Members.
+    /// Number of members.
     pub members: u8,
     /// Highest Raft term. The first leader leads term 1.
     pub terms: u8,
     /// Highest epoch. [`FIRST_EPOCH`] is granted at the start.
     pub epochs: u8,
-    /// Lives of each member's guard.
+    /// Maximum number of incarnations of each member's guard.
     pub guards: u8,
-    /// Restarts of agents, all together.
+    /// Maximum total number of agent restarts.
     pub restarts: u8,
     /// Length of a lease, in ticks.
     pub ttl: u8,
-    /// Where it starts.
     pub start: Start,
-    /// Whether a grant that a leader decides on may be late, and appended by a later leadership of
-    /// the same node.
+    /// Whether a leader's grant may be delayed and appended in a later term of the same node.
     pub late: bool,
-    /// Whether process trees may die for no reason.
+    /// Whether process trees may crash spontaneously.
     pub deaths: bool,
-    /// Whether also those steps are apart that lose nothing when they are taken together. In short:
+    /// Whether to separate steps that can otherwise be merged without losing behavior. The merged
+    /// steps are:
     ///
-    /// - A renewal arrives when it is sent: a later one of the same holder gives more.
-    /// - Its acknowledgement leaves when the agent has it: until then it is pending, which counts
-    ///   as much. A leader that is deposed has acknowledged all that it could.
-    /// - A process tree dies, is proven empty, and that is recorded: nobody has to hear of it.
-    /// - An agent acts when it hears something, and a standby is sealed when it is granted an
-    ///   epoch.
+    /// - A renewal arrives when it is sent, because a later renewal of the same holder gives a
+    ///   longer lease.
+    /// - Its acknowledgment is sent when the agent receives it. Until then it is pending, which
+    ///   counts the same. A deposed leader has acknowledged everything that it could.
+    /// - A process tree exits, is proven empty and is recorded as such in one step. The report of
+    ///   that may still be lost.
+    /// - An agent acts as soon as it receives a new state, and a standby is sealed when it is
+    ///   granted an epoch.
     pub stepwise: bool,
 }
 
-/// The model.
 #[derive(Debug)]
 pub struct Lease {
-    /// How far to go.
     bounds: Bounds,
-    /// The rule that is left out.
+    /// Disabled rule, if any.
     left_out: Option<Rule>,
-    /// How it is checked that nothing is stuck.
+    /// Settings of the liveness check.
     heal: Option<Heal>,
     clocks: Clocks,
     logs: Arc<Logs>,
@@ -125,59 +123,59 @@ pub struct Lease {
     settlings: planner::Settlings,
 }
 
-/// What happens next.
+/// A transition of the lease model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// True time passes.
+    /// One tick of real time passes.
     Tick,
     /// A node is elected with the vote of another.
     Elect { node: u8, voter: u8 },
-    /// A node takes over the leader's log, with `part` all but its last entry.
+    /// A node copies the leader's Raft log; with `part`, all but its last entry.
     Replicate { leader: u8, to: u8, part: bool },
-    /// A leader learns what is committed.
+    /// A leader advances its commit index.
     Commit { leader: u8 },
     /// A leader appends a command.
     Append { leader: u8, cmd: Cmd },
-    /// A leader decides on a command, which it has still to append.
+    /// A leader decides on a command but does not append it yet.
     Decide { leader: u8, cmd: Cmd },
-    /// A leader passes a barrier that nobody waits for.
+    /// A leader passes a read barrier that no renewal is waiting for.
     EarlyBarrier { leader: u8, by: u8 },
-    /// A controller judges a renewal before it notes its arrival.
+    /// A controller checks a renewal before it records its arrival.
     Prejudge { member: u8, leader: u8 },
     /// The agent sends a renewal, and it arrives at once.
     RenewAt { member: u8, leader: u8 },
-    /// The agent hears of the agreed state, and acts on it.
+    /// The agent receives the committed state and acts on it.
     LearnAndAct { member: u8, from: u8 },
     /// A renewal arrives, and its barrier begins.
     Arrive { member: u8, leader: u8 },
-    /// Another node confirms the leadership, and the renewal is judged.
+    /// Another node confirms the leadership, and the renewal is checked.
     Confirm { member: u8, by: u8 },
-    /// The controller settles the renewal, and its answer leaves.
+    /// The controller completes the renewal and sends its reply.
     Settle { member: u8 },
-    /// The acknowledgement arrives: the guard is armed, the lease counts.
+    /// The acknowledgment arrives: the guard is armed and the lease takes effect.
     TakeLease { member: u8 },
-    /// The guard is armed with the lease that counts already.
+    /// The guard is armed with a lease that is already in effect.
     ArmLate { member: u8 },
     /// The agent sends a renewal.
     Renew { member: u8 },
-    /// The agent hears of the agreed state.
+    /// The agent receives the committed state.
     Learn { member: u8, from: u8 },
-    /// One turn of the agent's worker.
+    /// One iteration of the agent's worker.
     Agent { member: u8 },
-    /// The promotion that was asked for takes effect.
+    /// A requested promotion takes effect.
     Promoted { member: u8 },
     /// The postmaster dies.
     Die { member: u8 },
     /// The last process of the tree is gone.
     Vanish { member: u8 },
-    /// The agent's process is replaced by a new one, which takes over what runs.
+    /// The agent restarts and adopts the running processes.
     RestartAgent { member: u8 },
-    /// The agent runs an epoch again whose end it has reported.
+    /// The agent resumes an epoch whose end it has reported.
     RunAgain { member: u8 },
 }
 
 impl Action {
-    /// The member that it is about, where it happens at one.
+    /// Returns the member on which the action happens, if any.
     fn member(&self) -> Option<u8> {
         match self {
             Action::TakeLease { member }
@@ -197,8 +195,8 @@ impl Action {
 }
 
 impl Lease {
-    /// A model within `bounds`. Of every `heal_every` states one is checked for whether it heals,
-    /// with 0 none.
+    /// Creates a model within `bounds`. One in `heal_every` states is checked for liveness; 0
+    /// disables the check.
     fn new(bounds: Bounds, left_out: Option<Rule>, heal_every: u64) -> Self {
         let clocks = Clocks::new(bounds.ttl);
         let logs = Arc::new(Logs::new(bounds.members, clocks.timing));
@@ -224,8 +222,8 @@ impl Lease {
         self.left_out == Some(rule)
     }
 
-    /// The first leader has granted [`FIRST_EPOCH`] to the first member, and everybody knows. Nobody
-    /// has accepted it yet.
+    /// Returns the state in which the first leader has granted [`FIRST_EPOCH`] to the first member.
+    /// All nodes know of the grant, but it is not yet accepted.
     fn beginning(&self) -> State {
         let node = |name: u8| Node {
             term: 1,
@@ -266,8 +264,8 @@ impl Lease {
         .sorted()
     }
 
-    /// The same a little later: the first member is primary, by a lease that it has just got. It
-    /// follows from the beginning, and shortens what comes after it.
+    /// Returns a later state in which the first member is primary with a fresh lease. It is
+    /// reachable from the initial state and shortens later traces.
     fn settled(&self) -> State {
         let mut state = self.beginning();
         let epoch = FIRST_EPOCH;
@@ -285,7 +283,7 @@ impl Lease {
         state.sorted()
     }
 
-    /// The same a little later: the epoch is closed, and nobody has accepted it.
+    /// Returns a later state in which the epoch is closed without having been accepted.
     fn closed(&self) -> State {
         let mut state = self.beginning();
         let cmd = Cmd::Close { epoch: FIRST_EPOCH, stopped: false };
@@ -299,7 +297,7 @@ impl Lease {
         state.sorted()
     }
 
-    /// One tick later: everything is older, and the kernel's timers have fired.
+    /// Advances time by one tick: all ages grow, and due kernel timers fire.
     fn tick(&self, state: &mut State) {
         let older = |age| self.clocks.older(age);
         for node in &mut state.nodes {
@@ -329,7 +327,7 @@ impl Lease {
         }
     }
 
-    /// Forgets what can make no difference any more.
+    /// Clears state that can no longer make a difference.
     fn tidy(&self, state: &mut State) {
         for node in &mut state.nodes {
             let Some(ledger) = &mut node.ledger else { continue };
@@ -344,7 +342,7 @@ impl Lease {
             }) {
                 member.lease = None;
             }
-            // Given up at both ends: no lease could come of it.
+            // Both sides have abandoned the renewal, since it could not yield a lease.
             if member.renewal.claim().is_some_and(|c| over(c.age))
                 && !self.without(Rule::LeaseFromSending)
             {
@@ -353,7 +351,7 @@ impl Lease {
         }
     }
 
-    /// What follows an action, before it is brought into order.
+    /// Returns the state after `action`, before it is put in canonical order.
     fn step(&self, last: &State, action: Action) -> Option<State> {
         let mut state = *last;
         match action {

@@ -1,13 +1,13 @@
-//! Explores the protocol exhaustively within small bounds, with the domain code that production
-//! runs.
+//! Model checker that explores the protocol exhaustively within small bounds, using production's
+//! domain code.
 //!
 //! ```text
 //! quorate-model quick|full [--only NAME] [--trace]
 //! ```
 //!
-//! Every exploration prints one line. The status is 1 where one did not show what it has to: the
-//! protocol as it stands has no counterexample, and every rule that is left out has one. `--only`
-//! runs those whose name begins with NAME, `--trace` prints the counterexamples.
+//! Each exploration prints one line. The exit status is 1 if any has an unexpected result: the
+//! unmodified protocol must have no counterexample, and every mutant must have one. `--only` runs
+//! the explorations whose name starts with NAME, and `--trace` prints the counterexamples.
 
 #![forbid(unsafe_code)]
 

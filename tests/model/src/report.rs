@@ -1,33 +1,33 @@
-//! What one exploration of a model found, in the form that `main` prints and judges.
+//! Results of model explorations, and the selection of which to run.
 
 use std::sync::OnceLock;
 
-/// How much to explore.
+/// Size of the explorations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scale {
-    /// Small bounds, for every change: everything together within a minute.
+    /// Small bounds for every change. All explorations together finish within a minute.
     Quick,
-    /// The largest bounds that are worth their time.
+    /// The largest bounds that finish in reasonable time.
     Full,
 }
 
-/// What an exploration has to show.
+/// Expected result of an exploration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Expected {
     /// Every property holds in every state.
     Holds,
-    /// A rule is left out, and some property has a counterexample.
+    /// A rule is disabled, and some property has a counterexample.
     Violated,
 }
 
-/// A property that does not hold, with the shortest way there.
+/// A violated property and the shortest trace that leads to the violation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Found {
     /// Name of the property.
     pub property: String,
     /// Number of steps from the start.
     pub steps: usize,
-    /// The steps, for a reader.
+    /// Human-readable steps.
     pub trace: Vec<String>,
 }
 
@@ -36,7 +36,6 @@ pub struct Found {
 pub struct Outcome {
     /// Name of the exploration, unique in the program.
     pub name: String,
-    /// What it has to show.
     pub expected: Expected,
     /// The counterexample, if there is one.
     pub found: Option<Found>,
@@ -44,16 +43,16 @@ pub struct Outcome {
     pub states: usize,
     /// Length of the longest shortest path seen, in steps.
     pub depth: usize,
-    /// Whether every state within the bounds was seen. False where the search ended at a
-    /// counterexample or at a limit of states.
+    /// Whether every state within the bounds was visited. False if the search stopped at a
+    /// counterexample or at the state limit.
     pub complete: bool,
     /// Time that the search took, in seconds.
     pub seconds: f64,
 }
 
 impl Outcome {
-    /// Whether the exploration showed what it has to. One that must hold shows nothing unless it
-    /// is complete.
+    /// Checks whether the result is the expected one. An exploration that must hold also has to be
+    /// complete.
     pub fn as_expected(&self) -> bool {
         match self.expected {
             Expected::Holds => self.found.is_none() && self.complete,
@@ -61,8 +60,8 @@ impl Outcome {
         }
     }
 
-    /// Prints its line, and the counterexample where that was asked for. Called once for each
-    /// exploration, as soon as it has ended.
+    /// Prints the result line, and the counterexample if requested. Called once per exploration, as
+    /// soon as it finishes.
     pub fn print(&self) {
         let verdict = if self.as_expected() { "ok  " } else { "FAIL" };
         let expected = match self.expected {
@@ -86,10 +85,10 @@ impl Outcome {
     }
 }
 
-/// What of it all was asked for.
+/// Command-line selection of explorations and output.
 #[derive(Debug, Default)]
 pub struct Selection {
-    /// Only explorations whose name begins so.
+    /// Name prefix of the explorations to run.
     pub only: Option<String>,
     /// Whether counterexamples are printed.
     pub trace: bool,
@@ -97,17 +96,17 @@ pub struct Selection {
 
 static SELECTION: OnceLock<Selection> = OnceLock::new();
 
-/// Sets what is asked for. The first call counts.
+/// Sets the selection. Only the first call has an effect.
 pub fn select(selection: Selection) {
     let _ = SELECTION.set(selection);
 }
 
-/// What is asked for: everything, without counterexamples, where nothing was set.
+/// Returns the selection. The default is all explorations, without traces.
 pub fn selection() -> &'static Selection {
     SELECTION.get_or_init(Selection::default)
 }
 
-/// Whether an exploration of this name is asked for.
+/// Checks whether the exploration with this name is selected.
 pub fn wanted(name: &str) -> bool {
     selection().only.as_ref().is_none_or(|only| name.starts_with(only.as_str()))
 }

@@ -1,5 +1,5 @@
-//! What the program says to whoever does not tell it what to explore. `make test` explores with the
-//! program that cargo builds for these tests.
+//! Tests the model checker's usage errors. `make test` also runs the explorations with the binary
+//! that cargo builds for these tests.
 
 use std::process::Command;
 

@@ -23,7 +23,7 @@ pub const POOL_SIZE: usize = 2;
 /// The role that programs rename, recreate and restrict.
 pub const GUEST: &str = "guest";
 
-/// Where the clients connect.
+/// The port that clients connect to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Port {
     Direct,

@@ -8,7 +8,8 @@ use crate::connection::Connection;
 const BACKENDS: &str =
     "pg_stat_get_activity(NULL) WHERE backend_type = 'client backend' AND usesysid <> 10";
 
-/// What other clients can notice of a session, and what must disappear with it.
+/// Lists session resources that other clients can observe, and that must disappear with the
+/// session.
 const RESOURCES: &str = "\
     SELECT concat_ws(' ', locktype, objid, mode) FROM pg_locks \
         WHERE locktype = 'advisory' OR relation = to_regclass('lock_target') \

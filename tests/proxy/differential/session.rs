@@ -1,4 +1,4 @@
-//! What the generator knows of one client's session, from its steps and PostgreSQL's replies.
+//! The generator's model of one client session, built from its steps and PostgreSQL's replies.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ pub enum Phase {
     Ready,
     /// Extended-query messages were answered, and their Sync is outstanding.
     Batch,
-    /// The same after an error: the server skips everything until Sync.
+    /// A batch has failed: the server skips everything until Sync.
     FailedBatch,
     CopyIn,
     Sleeping,
@@ -40,7 +40,8 @@ pub struct Session {
     pub transaction_failed: bool,
     pub steps: usize,
     pub may_be_pinned: bool,
-    /// Its role was changed in a way that can prevent new server connections, so it only disconnects.
+    /// The session's role was changed in a way that can prevent new server connections, so it only
+    /// disconnects.
     pub retired: bool,
     pub copy: CopyStart,
     /// The argument that suits the statement last parsed under each name.

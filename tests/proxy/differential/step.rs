@@ -15,7 +15,8 @@ pub struct Login {
 pub enum Wait {
     /// This many ReadyForQuery messages.
     Ready(usize),
-    /// The same, but a CopyInResponse counts as one: the server ignores a Sync during COPY.
+    /// This many ReadyForQuery or CopyInResponse messages, because the server ignores a Sync during
+    /// COPY.
     ReadyOrCopyIn(usize),
     /// The replies to this many extended-query messages, or an error.
     Completions(usize),
@@ -45,7 +46,7 @@ pub struct Step {
     pub action: Action,
 }
 
-/// What the clients are entitled to after a step.
+/// Client counts after a step, which bound the number of server connections.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Usage {
     pub connected: usize,

@@ -1,4 +1,4 @@
-//! Listing, terminating, reconnecting and pausing, through the ledger.
+//! Tests of administrative commands: list, kill, reconnect and pause.
 
 use quorate_proxy::{ClientInfo, ClientState, Filter, Ledger, ServerState, UsageTracker};
 
@@ -59,7 +59,7 @@ impl Setup {
     }
 }
 
-/// A client, its local address, and the end of its connection.
+/// A client, its local address, and the task that drives its connection.
 type Connected = (Client, SocketAddr, tokio::task::JoinHandle<Result<(), tokio_postgres::Error>>);
 
 async fn connect(port: SocketAddr, database: &str, name: &str) -> Connected {
@@ -94,7 +94,7 @@ async fn a_backend_leads_to_its_client_on_every_port() {
         connected.push((client, pid));
     }
 
-    // The backend passes to a waiting client, and then leads only to that one.
+    // The backend passes to a waiting client, and then maps only to that one.
     let (holder, pid) = connected.pop().expect("the pooled client");
     holder.batch_execute("COMMIT").await.expect("a commit");
     let (next, ..) = connect(setup.pool, "postgres", "next").await;

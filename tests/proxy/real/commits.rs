@@ -1,4 +1,4 @@
-//! Commits that wait for synchronous standbys, and sessions that lose their backend.
+//! Tests of commits that wait for synchronous standbys, and of sessions that lose their backend.
 
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -190,7 +190,8 @@ async fn other_statements_are_cancelled_while_standbys_are_missing() {
     }
 }
 
-/// Without credentials the proxy cannot look at the backend, so the cancel request always hits the wait.
+/// Without credentials the proxy cannot inspect the backend, so the cancel request always
+/// interrupts the wait.
 #[tokio::test(flavor = "multi_thread")]
 async fn replies_are_held_after_a_cancel_has_interrupted_a_commit() {
     let stalled = Stalled::start(Credentials::Unknown).await;
@@ -434,7 +435,7 @@ async fn a_client_that_cancels_a_read_and_leaves_stalls_nobody() {
     let stalled = Stalled::start(Credentials::Known).await;
     let (client, connection) = config(stalled.port, USER).connect(NoTls).await.expect("a session");
     let (client, connection) = (Arc::new(client), tokio::spawn(connection));
-    // It reports the cancellation only after the client has left.
+    // The statement reports the cancellation only after the client has left.
     let slow = "DO $$BEGIN PERFORM pg_sleep(600); EXCEPTION WHEN query_canceled THEN \
                 PERFORM pg_advisory_xact_lock(1); RAISE; END$$";
     stalled.admin.batch_execute("SELECT pg_advisory_lock(1)").await.expect("a lock");

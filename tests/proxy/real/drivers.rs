@@ -1,4 +1,5 @@
-//! Drivers of other languages, with their usual pools: the programs of `tests/clients`.
+//! Tests with drivers for other languages and their usual connection pools, using the programs in
+//! `tests/clients`.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
@@ -6,7 +7,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 
 use super::*;
 
-/// A program that works with the ports of a proxy.
+/// A running driver test program that uses the proxy's ports.
 struct Program {
     name: &'static str,
     child: Child,
@@ -36,13 +37,13 @@ impl Program {
         Program { name, child, says }
     }
 
-    /// Waits until it has tried all that its driver can do, and works.
+    /// Waits until the program has exercised its driver's features and started its workload.
     fn works(&mut self) {
         let line = self.says.next().and_then(Result::ok).unwrap_or_default();
         assert_eq!(line, "ready", "{}", self.name);
     }
 
-    /// Ends it; what it says in the end.
+    /// Stops the program and returns its remaining output.
     fn end(mut self) -> Vec<String> {
         drop(self.child.stdin.take());
         let said: Vec<String> = self.says.by_ref().map_while(Result::ok).collect();
@@ -58,7 +59,7 @@ impl Drop for Program {
     }
 }
 
-/// Each driver does all that it can, by each port; and then none of them notices a switchover.
+/// Each driver exercises its features on each port, and then none of them notices a switchover.
 #[tokio::test(flavor = "multi_thread")]
 async fn drivers_work_and_do_not_notice_a_switchover() {
     let a = Postgres::primary();
@@ -85,7 +86,7 @@ async fn drivers_work_and_do_not_notice_a_switchover() {
     way.tell(Cluster { ended: true, ..led_by(1, &a.server()) });
     b.promote();
     way.tell(led_by(2, &b.server()));
-    // Everybody works there for a while.
+    // Let all programs run against the new primary for a while.
     let client = enter(way.rw).await;
     let rows = "SELECT sum(n_tup_ins)::text FROM pg_stat_user_tables WHERE relname LIKE '%\\_work'";
     let many =

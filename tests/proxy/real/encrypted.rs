@@ -1,4 +1,4 @@
-//! Encrypted ways, and connections that a load balancer passes on.
+//! Tests of TLS to clients and servers, and of the PROXY protocol.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,10 +20,9 @@ use crate::{
     PORT, SOON, Way, ask, cancel, code, enter, follows, free, led_by, raw, refused, start, until,
 };
 
-/// The packet that asks for TLS.
 pub const ASKS: &[u8] = b"\0\0\0\x08\x04\xd2\x16\x2f";
 
-/// A certificate that vouches for itself.
+/// A self-signed certificate for 127.0.0.1.
 pub struct Own {
     pub pem: String,
     pub key: String,
@@ -42,7 +41,7 @@ impl Own {
         Own { pem: own.pem(), key: key.serialize_pem(), shown, roots }
     }
 
-    /// Greets a port that has asked for it, or from the first byte on.
+    /// Performs a client TLS handshake, either after an SSLRequest or directly.
     pub async fn greet(
         &self,
         stream: TcpStream,
@@ -63,7 +62,7 @@ async fn connect(port: SocketAddr) -> TcpStream {
     TcpStream::connect(port).await.expect("a way")
 }
 
-/// Reads until the other side ends; what it said.
+/// Reads until the peer closes the connection.
 async fn hear(stream: &mut (impl AsyncRead + Unpin)) -> Vec<u8> {
     let mut heard = Vec::new();
     let end = tokio::time::timeout(SOON, stream.read_to_end(&mut heard)).await;
@@ -84,14 +83,14 @@ async fn clients_encrypt_as_with_postgresql_itself() {
     let port = way.rw.port();
     let ask = |more: &str| psql(port, more, "SELECT 'here'");
 
-    // Without a certificate nobody can, and nobody has to.
+    // Without a certificate, TLS is neither available nor required.
     assert!(ask("sslmode=require").is_err_and(|why| why.contains("does not support SSL")));
     assert_eq!(ask("sslmode=prefer").as_deref(), Ok("here"));
     way.certificate.send_replace(Some(own.shown.clone()));
     for more in ["sslmode=disable", "sslmode=prefer", "sslmode=require", &sure] {
         assert_eq!(ask(more).as_deref(), Ok("here"), "{more}");
     }
-    // The login is bound to the certificate of the proxy.
+    // Channel binding uses the proxy's certificate.
     let bound = format!("{sure} channel_binding=require");
     assert_eq!(ask(&bound).as_deref(), Ok("here"));
     assert_eq!(ask("sslmode=require channel_binding=disable").as_deref(), Ok("here"));
@@ -99,7 +98,7 @@ async fn clients_encrypt_as_with_postgresql_itself() {
     assert!(ask(&sure).is_err_and(|why| why.contains("certificate")));
     way.certificate.send_replace(Some(own.shown.clone()));
 
-    // From the first byte on, as clients of PostgreSQL 17 can; they have to say what they speak.
+    // Direct TLS, as in PostgreSQL 17 clients, requires ALPN.
     let packet = start(b"user\0app\0\0");
     let mut direct = own.greet(connect(way.rw).await, &[b"postgresql"]).await.expect("TLS");
     direct.write_all(&packet).await.expect("room");
@@ -111,7 +110,7 @@ async fn clients_encrypt_as_with_postgresql_itself() {
         assert_eq!(hear(&mut nameless).await, b"");
     }
 
-    // Who waits for a server and goes is not waited for.
+    // A client that disconnects while waiting for a server is released.
     let waits = Way::with(|_| {});
     waits.certificate.send_replace(Some(own.shown.clone()));
     let mut impatient = own.greet(connect(waits.rw).await, &[b"postgresql"]).await.expect("TLS");
@@ -120,12 +119,12 @@ async fn clients_encrypt_as_with_postgresql_itself() {
     assert_eq!(hear(&mut impatient).await, b"");
     tokio::time::timeout(SOON / 4, waits.proxy.emptied()).await.expect("who leaves is forgotten");
 
-    // Somebody who puts words into the mouth of a client, before it can encrypt.
+    // Plaintext injected between the SSLRequest and the handshake is rejected.
     let answer = raw(way.rw, &[ASKS, &packet].concat()).await;
     assert_eq!(code(&answer), "08P01");
 }
 
-/// Servers that let nobody in who does not encrypt.
+/// The servers accept only TLS connections.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_way_to_servers_is_encrypted_where_they_can() {
     const SSL: &str = "SELECT ssl::text FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
@@ -145,26 +144,26 @@ async fn the_way_to_servers_is_encrypted_where_they_can() {
     let never = way(&|settings| settings.server_encryption = ServerEncryption::Disable);
     assert_eq!(refused(never.rw, "app").await.0, "28000");
 
-    // As on the host of an application: nobody knows the passwords there.
+    // A standalone proxy, which has no verifiers.
     let pool = free();
     let host = way(&|settings| settings.clusters[0].pool = Some(pool));
     assert_eq!(ask(&enter(host.rw).await, SSL).await, "true");
     let port = host.rw.port();
     assert_eq!(psql(port, "sslmode=require", SSL).as_deref(), Ok("true"));
-    // Much at a time, so that either side has to wait for the other.
+    // Enough data to cause backpressure in both directions.
     let table = "CREATE TABLE t (a text)";
     assert_eq!(psql(port, "sslmode=require", table).as_deref(), Ok(""));
     let fill = "\\copy t FROM PROGRAM 'yes 0123456789 | head -n 1000000'";
     assert_eq!(psql(port, "sslmode=require", fill).as_deref(), Ok(""));
     let read = "\\copy t TO PROGRAM 'sleep 0.2; wc -c'";
     assert_eq!(psql(port, "sslmode=require", read).as_deref(), Ok("11000000"));
-    // So do clients that share servers.
+    // Pooled connections use TLS too.
     assert_eq!(psql(pool.port(), "sslmode=require", SSL).as_deref(), Ok("true"));
     let why = psql(port, "sslmode=require password=another", SSL).unwrap_err();
     assert!(why.contains("password authentication failed"), "{why}");
     assert!(psql(port, "sslmode=require channel_binding=require", SSL).is_err());
 
-    // A server has to prove who it is, by its certificate or by the login.
+    // The server must prove its identity, by its certificate or by channel binding.
     let sure = way(&|settings| settings.server_encryption = ServerEncryption::Verify);
     let (state, why) = refused(sure.rw, "app").await;
     assert!(state == "57P03" && why.contains("not by the authority"), "{why}");
@@ -172,7 +171,7 @@ async fn the_way_to_servers_is_encrypted_where_they_can() {
     sure.authority.send_replace(Some(Authority::read(&own.pem).expect("a certificate")));
     assert_eq!(ask(&enter(sure.rw).await, SSL).await, "true");
 
-    // Its rules can also want the opposite.
+    // `pg_hba.conf` can also forbid TLS.
     a.lets_in("hostssl", "hostnossl");
     let plain = async {
         while psql(port, "sslmode=require", SSL).as_deref() != Ok("false") {
@@ -189,14 +188,14 @@ async fn the_way_to_servers_is_encrypted_where_they_can() {
     };
     tokio::time::timeout(SOON, encrypted).await.expect("and with it");
 
-    // A client that dies is none of the business of a log.
+    // A client crash must not cause errors in the server log.
     let dies = "\\! kill -9 $PPID";
     assert!(psql(port, "sslmode=require", dies).is_err());
     assert_eq!(psql(port, "sslmode=require", SSL).as_deref(), Ok("true"));
     let log = a.log();
     assert!(!log.contains("SSL error") && !log.contains("could not receive"), "{log}");
 
-    // As on a node.
+    // A node's proxy, which has verifiers.
     let node = way(&|settings| {
         settings.server_encryption = ServerEncryption::Verify;
         settings.clusters[0].verifiers = Some(a.source());
@@ -236,7 +235,7 @@ async fn who_does_not_encrypt_can_be_refused() {
     assert!(why.contains("encrypted connections only") && why.contains("sslmode=require"), "{why}");
     let why = ask("sslmode=require");
     assert!(why.contains("takes writes"), "{why}");
-    // Most clients cancel without encryption, and nobody learns anything by that.
+    // Most clients send cancel requests without TLS, which leaks nothing.
     let cancel = b"\0\0\0\x10\x04\xd2\x16\x2e\0\0\0\x07abcd";
     assert_eq!(raw(way.rw, cancel).await, b"");
     let mut stream = connect(way.rw).await;
@@ -244,9 +243,9 @@ async fn who_does_not_encrypt_can_be_refused() {
     assert_eq!(stream.read_u8().await.expect("an answer"), b'S');
     let mut stream = own.greet(stream, &[]).await.expect("TLS");
     stream.write_all(cancel).await.expect("room");
-    // It ends in order: anything else is an error for the client.
+    // The proxy sends `close_notify`. Anything else is an error for the client.
     assert_eq!(stream.read(&mut [0]).await.expect("an end in order"), 0);
-    // A greeting may take as long as a login.
+    // The login timeout also limits the TLS handshake.
     let mut stream = connect(way.rw).await;
     stream.write_all(ASKS).await.expect("room");
     assert_eq!(hear(&mut stream).await, b"S");
@@ -276,7 +275,7 @@ async fn a_load_balancer_says_whose_a_connection_is() {
     let refused = text(&raw(listed.rw, &packet).await);
     assert!(refused.contains("no PROXY header came from 127.0.0.1"), "{refused}");
     assert_eq!(code(&raw(other.rw, &packet).await), "57P03");
-    // Encryption begins after the header.
+    // TLS starts after the PROXY header.
     let own = Own::new();
     listed.certificate.send_replace(Some(own.shown.clone()));
     let mut stream = connect(listed.rw).await;
@@ -298,7 +297,7 @@ async fn clients_can_encrypt_with_the_server_itself() {
         ..led_by(1, &a.server())
     });
     let (rw, ro) = (way.rw.port(), way.ro.port());
-    // That a server does not encrypt is passed on as well.
+    // A server's refusal of TLS is passed through as well.
     assert_eq!(psql(rw, "sslmode=prefer", PORT), Ok(a.port.to_string()));
     assert!(psql(rw, "sslmode=require", PORT).unwrap_err().contains("does not support SSL"));
 

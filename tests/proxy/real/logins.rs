@@ -46,7 +46,7 @@ const LOGIN: Login<'static> = Login {
     proxy_header: "",
 };
 
-/// What a client sees of its login.
+/// A login as observed by the client.
 struct Seen {
     stream: Box<dyn Duplex>,
     /// The bodies of NegotiateProtocolVersion messages.
@@ -322,7 +322,8 @@ async fn rules_match_as_in_postgresql() {
         for (number, login) in logins.iter().enumerate() {
             let login = Login { host, ..*login };
             let expected = login.result(fixture.direct).await;
-            // Refusals are cheap. Successful logins take turns, and only rw_port serves replication.
+            // Refusals are cheap, so every port is checked. Successful logins rotate through the
+            // ports, and only `rw_port` serves replication.
             let replicates = login.parameters.iter().any(|(name, _)| *name == "replication");
             let ports = match expected {
                 _ if replicates => &node.all[..1],

@@ -1,4 +1,5 @@
-//! The proxy between real clients and real servers.
+//! Integration tests of the proxy with real clients and real PostgreSQL servers, and their shared
+//! helpers.
 
 // Tests of real processes wait in real time.
 #![allow(clippy::disallowed_methods)]
@@ -33,10 +34,10 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_postgres::{Client, Config, NoTls};
 
-/// Longest wait for anything that comes soon.
+/// Timeout for anything that is expected to happen promptly.
 const SOON: Duration = Duration::from_secs(20);
 
-/// A proxy, what it is told, and its ports.
+/// A proxy under test, with its inputs and ports.
 struct Way {
     proxy: Proxy,
     routes: watch::Sender<Arc<Routes>>,
@@ -55,7 +56,7 @@ impl Way {
         Way::on((free(), free()), false, change)
     }
 
-    /// On these ports; with `shared`, beside a proxy that has them.
+    /// Starts a proxy on these ports. With `shared`, another proxy already listens on them.
     fn on(
         (rw, ro): (SocketAddr, SocketAddr),
         shared: bool,
@@ -104,12 +105,12 @@ impl Way {
         self.routes.send_replace(Arc::new(Routes { clusters }));
     }
 
-    /// The epoch whose primary can stop, by the word of the proxy.
+    /// Returns the epoch that the proxy reports as drained.
     fn drained(&self) -> Option<u64> {
         self.proxy.ledger().accounts()[0].drained
     }
 
-    /// Tells that a primary is to hand over, and waits as its agent does.
+    /// Announces a switchover and waits for the proxy to drain, as the primary's agent does.
     async fn drain(&self, cluster: Cluster) {
         let epoch = cluster.epoch;
         self.tell(Cluster { handover: true, ..cluster });
@@ -147,7 +148,7 @@ async fn ask(client: &Client, sql: &str) -> String {
     row.get::<_, String>(0)
 }
 
-/// The SQLSTATE and the text of what a client was told.
+/// Returns the SQLSTATE and message of a server error.
 fn told(error: &tokio_postgres::Error) -> (String, String) {
     let error = error.as_db_error().unwrap_or_else(|| panic!("no word of a server: {error:?}"));
     (error.code().code().to_owned(), error.message().to_owned())
@@ -160,7 +161,7 @@ async fn refused(port: SocketAddr, user: &str) -> (String, String) {
     }
 }
 
-/// Waits until it is so.
+/// Polls a condition until it holds, and panics on timeout.
 async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
     let waits = async {
         while !is_so().await {
@@ -177,7 +178,7 @@ async fn clients_reach_the_right_server_and_speak_to_it() {
     let a = Postgres::primary();
     let b = a.standby();
     let way = Way::with(|_| {});
-    // Whoever comes before anything is known waits.
+    // A client that connects before there are routes waits.
     let early = tokio::spawn(enter(way.rw));
     let standbys = vec![follows(b.server())];
     way.tell(Cluster { standbys, ..led_by(1, &a.server()) });
@@ -185,10 +186,10 @@ async fn clients_reach_the_right_server_and_speak_to_it() {
     assert_eq!(ask(&early, PORT).await, a.port.to_string());
     let reader = enter(way.ro).await;
     assert_eq!(ask(&reader, PORT).await, b.port.to_string());
-    // What a server refuses it refuses in its own words.
+    // A server's rejection is passed through unchanged.
     assert_eq!(refused(way.rw, "nobody").await.0, "28000");
 
-    // Large values both ways, a copy both ways, and several statements at a time.
+    // Large values and COPY in both directions, and pipelined statements.
     let large = "x".repeat(3_000_000);
     let echo = early.query_one("SELECT $1::text || 'y'", &[&large]).await.expect("an answer");
     assert_eq!(echo.get::<_, String>(0).len(), large.len() + 1);
@@ -203,7 +204,7 @@ async fn clients_reach_the_right_server_and_speak_to_it() {
     assert_eq!(sums, (1..=500).collect::<Vec<_>>());
 
     cancel(way.rw, &early).await;
-    // Who came only to cancel is on the way out.
+    // Connections for cancel requests may still be closing.
     until("two clients are left", async || way.proxy.clients() == 2).await;
     drop((early, reader));
     tokio::time::timeout(SOON, way.proxy.emptied()).await.expect("nobody is left");
@@ -223,21 +224,21 @@ async fn copy(client: &Client) {
     assert_eq!(read.len(), 20_000);
 }
 
-/// The proxy closes the connection once it has done it.
+/// Sends a cancel request. The proxy closes the connection once it has handled it.
 async fn cancel_by(port: SocketAddr, token: &tokio_postgres::CancelToken) {
     let mut stream = TcpStream::connect(port).await.expect("a way");
     token.cancel_query_raw(&mut stream, NoTls).await.expect("a way");
     stream.read_to_end(&mut Vec::new()).await.expect("an end");
 }
 
-/// Sends a query and cancels it. No request to cancel is on its way afterwards.
+/// Runs a query and cancels it. No cancel request is in flight afterward.
 async fn cancelled(port: SocketAddr, client: &Client, sql: &str) {
     let (token, ended) = (client.cancel_token(), std::sync::OnceLock::new());
     let asks = async {
         let end = client.batch_execute(sql).await;
         ended.get_or_init(|| end)
     };
-    // It may come too early: until it has worked it is sent again.
+    // The request may arrive too early, so repeat it until it works.
     let cancels = until("it is cancelled", async || {
         cancel_by(port, &token).await;
         ended.get().is_some()
@@ -246,11 +247,11 @@ async fn cancelled(port: SocketAddr, client: &Client, sql: &str) {
     assert_eq!(told(ended.as_ref().unwrap_err()).0, "57014");
 }
 
-/// A query is cancelled by the key that the proxy gave, and the one after it is not.
+/// Checks that the proxy's cancel key cancels a running query, and not the next one.
 async fn cancel(port: SocketAddr, client: &Client) {
     cancelled(port, client, "SELECT pg_sleep(60)").await;
     for _ in 0..20 {
-        // Too late: what comes after it lives.
+        // A late cancel request must not hit the next query.
         cancel_by(port, &client.cancel_token()).await;
         client.batch_execute("SELECT 1").await.expect("it is not cancelled");
     }
@@ -266,7 +267,7 @@ async fn nobody_stays_with_a_deposed_primary() {
     let client = enter(way.rw).await;
     assert_eq!(ask(&client, PORT).await, a.port.to_string());
 
-    // Its epoch is over, though it runs on.
+    // The primary's epoch ends although it keeps running.
     way.tell(Cluster { ended: true, ..led_by(1, &old) });
     let ended = tokio::time::timeout(SOON, async {
         loop {
@@ -276,15 +277,15 @@ async fn nobody_stays_with_a_deposed_primary() {
         }
     });
     let error = ended.await.expect("it is told");
-    // It may have asked in the moment in which it was told.
+    // The query may have raced with the termination.
     if error.as_db_error().is_some() {
         assert_eq!(told(&error).0, "57P01");
     }
-    // There is nobody yet: a client waits, and is told why in the end.
+    // There is no primary yet: a client waits, and then gets the reason.
     let (code, text) = refused(way.rw, USER).await;
     assert!(code == "57P03" && text.contains("epoch 1"), "{code} {text}");
 
-    // A route to a server that is no primary by its own word is none.
+    // A route to a server that reports itself as a standby is not used.
     way.tell(led_by(2, &new));
     let (code, text) = refused(way.rw, USER).await;
     assert!(code == "57P03" && text.contains("standby"), "{code} {text}");
@@ -292,7 +293,7 @@ async fn nobody_stays_with_a_deposed_primary() {
     let client = enter(way.rw).await;
     assert_eq!(ask(&client, PORT).await, b.port.to_string());
 
-    // Reads fall back to it, and have to leave it as well.
+    // Reads fall back to the primary, and also end with its epoch.
     let reader = enter(way.ro).await;
     assert_eq!(ask(&reader, PORT).await, b.port.to_string());
     way.tell(Cluster { epoch: 3, ..Cluster::default() });
@@ -303,7 +304,7 @@ async fn nobody_stays_with_a_deposed_primary() {
     };
     tokio::time::timeout(SOON, gone).await.expect("both are closed");
 
-    // A server that was a standby a moment ago is not taken for one.
+    // A promoted server is not used as a standby.
     way.tell(Cluster { epoch: 3, standbys: vec![follows(new.clone())], ..Cluster::default() });
     let (code, text) = refused(way.ro, USER).await;
     assert!(code == "57P03" && text.contains("standby"), "{code} {text}");
@@ -328,7 +329,7 @@ async fn new_transactions_wait_while_a_primary_hands_over() {
             idle.execute("INSERT INTO t VALUES ($1)", &[&n]).await.expect("it goes on");
         }
     });
-    // An open transaction goes on, and sees in the end that nobody else does.
+    // An open transaction continues, and eventually sees that all other writes have stopped.
     let rows = "SELECT count(*)::text FROM t";
     let mut before = String::new();
     let quiet = async {
@@ -343,14 +344,14 @@ async fn new_transactions_wait_while_a_primary_hands_over() {
     tokio::time::timeout(SOON, quiet).await.expect("others wait");
     busy.batch_execute("COMMIT").await.expect("it ends in peace");
     assert!(!waits.is_finished());
-    // A client that comes now waits as well; then the primary stays after all.
+    // A new client waits as well. Then the switchover is aborted.
     let late = tokio::spawn(enter(way.rw));
     way.tell(led_by(1, &old));
     let late = late.await.expect("a client");
     let more = async { while ask(&late, rows).await == before {} };
     tokio::time::timeout(SOON, more).await.expect("those who waited go on");
     waits.abort();
-    // What a server says when it ends is heard.
+    // The server's shutdown reaches the client.
     a.stop();
     assert!(late.simple_query("SELECT 1").await.is_err());
 }
@@ -376,7 +377,7 @@ async fn a_primary_can_stop_once_nothing_is_open_or_the_time_is_up() {
         assert_eq!(way.drained(), None);
         busy.batch_execute("COMMIT").await.expect("it ends in peace");
         way.drain(led()).await;
-        // The primary stays after all: the next time it has to wait again.
+        // The switchover is aborted, so the next one has to wait again.
         way.tell(led());
         until("the word is taken back", async || way.drained().is_none()).await;
     }
@@ -385,11 +386,11 @@ async fn a_primary_can_stop_once_nothing_is_open_or_the_time_is_up() {
     let endless = enter(hasty.rw).await;
     endless.batch_execute("BEGIN").await.expect("a transaction");
     hasty.drain(led()).await;
-    // A primary that does not stop serves again.
+    // A primary that does not stop serves clients again.
     enter(hasty.rw).await;
 }
 
-/// What the two have in common: everything that a client can notice.
+/// Reads the server's port and the session state that a client can observe.
 const MINE: &str = "SELECT concat_ws(' ', current_setting('port'), current_setting('work_mem'), \
                     current_setting('app.tenant'), current_setting('role'))";
 
@@ -410,13 +411,13 @@ async fn sessions_go_on_at_the_next_primary() {
 
     way.drain(led_by(1, &a.server())).await;
     a.stop();
-    // A client that asks now gets its answer from the next one.
+    // A query sent now is answered by the next primary.
     let waits = tokio::spawn(async move {
         plain.execute(&insert, &[&2]).await.expect("it is taken along");
         plain
     });
     way.tell(Cluster { ended: true, ..led_by(1, &a.server()) });
-    // Whoever has proved who he is waits also for a server that is known too early.
+    // An authenticated client also waits if the route is published before the promotion.
     way.tell(led_by(2, &b.server()));
     let late = tokio::spawn(enter(way.rw));
     b.promote();
@@ -434,11 +435,11 @@ async fn sessions_go_on_at_the_next_primary() {
         }
     };
     tokio::time::timeout(SOON, gone).await.expect("a temporary table stays where it was");
-    // The key that the client has is still good.
+    // The client's cancel key is still valid.
     cancel(way.rw, &plain).await;
 }
 
-/// An open transaction is lost with its primary, and nothing else is.
+/// An open transaction is lost with its primary, but the session survives.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_transaction_is_repeated_in_the_same_session() {
     let a = Postgres::primary();
@@ -448,7 +449,7 @@ async fn a_lost_transaction_is_repeated_in_the_same_session() {
     let (silent, busy, commits) = (enter(way.rw).await, enter(way.rw).await, enter(way.rw).await);
     silent.batch_execute("CREATE TABLE t (n int)").await.expect("a table");
     let insert = silent.prepare("INSERT INTO t VALUES ($1)").await.expect("a statement");
-    // What the sessions have is known after that.
+    // Draining makes the proxy capture the state of all sessions.
     way.drain(led_by(1, &a.server())).await;
     way.tell(led_by(1, &a.server()));
     silent.batch_execute("BEGIN").await.expect("a transaction");
@@ -468,7 +469,7 @@ async fn a_lost_transaction_is_repeated_in_the_same_session() {
         a.crash();
         b.promote();
         way.tell(led_by(2, &b.server()));
-        // Not even a commit is taken for one: nothing is there to be committed.
+        // Even COMMIT fails, because there is nothing left to commit.
         let error = silent.batch_execute("COMMIT").await.unwrap_err();
         assert_eq!(told(&error).0, "40001", "{error:?}");
         let error = silent.execute(&insert, &[&4]).await.unwrap_err();
@@ -510,7 +511,7 @@ fn start(pairs: &[u8]) -> Vec<u8> {
     [&length.to_be_bytes()[..], &[0, 3, 0, 0], pairs].concat()
 }
 
-/// Nobody needs a server for that.
+/// These errors need no server.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_wrong_is_refused_in_the_words_of_postgresql() {
     let way = Way::with(|settings| {
@@ -521,17 +522,17 @@ async fn what_is_wrong_is_refused_in_the_words_of_postgresql() {
     assert_eq!(code(&raw(way.rw, &start(b"user\0app\0")).await), "08P01");
     assert_eq!(code(&raw(way.rw, &start(b"\0")).await), "28000");
     assert_eq!(code(&raw(way.rw, b"\0\0\0\x08\0\x02\0\0").await), "0A000");
-    // Too slow.
+    // The startup packet times out.
     assert_eq!(code(&raw(way.rw, b"\0\0").await), "08P01");
     let replicates = start(b"user\0app\0replication\0database\0\0");
     assert_eq!(code(&raw(way.ro, &replicates).await), "0A000");
-    // Encryption is asked for first, and there is none.
+    // An SSLRequest comes first and is declined.
     let encrypted = [&b"\0\0\0\x08\x04\xd2\x16\x2f"[..], &start(b"user\0app\0\0")].concat();
     let answer = raw(way.rw, &encrypted).await;
     assert_eq!((answer[0], code(&answer[1..]).as_str()), (b'N', "57P03"));
 }
 
-/// Connects for each of these users; what the first of them is answered.
+/// Connects as each of these users, and returns the SQLSTATE of the first response.
 async fn first_answer(port: SocketAddr, users: &[&str]) -> String {
     let ask = |user: &&str| {
         let packet = start(format!("user\0{user}\0\0").as_bytes());
@@ -542,7 +543,7 @@ async fn first_answer(port: SocketAddr, users: &[&str]) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_too_many_is_told_so() {
-    // There is no server: whoever may come in waits.
+    // There is no server, so admitted clients wait.
     let way = Way::with(|settings| {
         settings.clients_max = 3;
         settings.user_clients_max = Some(2);

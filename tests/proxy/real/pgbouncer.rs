@@ -1,4 +1,4 @@
-//! PgBouncer in front of the proxy, as the manual has it.
+//! Tests PgBouncer in front of the proxy, configured as in the manual.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -8,7 +8,7 @@ use tokio_postgres::SimpleQueryMessage;
 
 use super::*;
 
-/// PgBouncer. It ends with this value.
+/// A PgBouncer process, killed on drop.
 struct PgBouncer(Child);
 
 impl Drop for PgBouncer {
@@ -18,7 +18,7 @@ impl Drop for PgBouncer {
     }
 }
 
-/// A block of the manual that has this text.
+/// Returns the manual's code block that contains this text.
 fn manual(with: &str) -> String {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/routing.md");
     let page = std::fs::read_to_string(page).expect("the manual");
@@ -31,7 +31,7 @@ fn program(path: &Path, text: &str) {
     std::fs::set_permissions(path, PermissionsExt::from_mode(0o755)).expect("chmod");
 }
 
-/// With the configuration of the manual, but for the ports, and users that it knows by itself.
+/// Starts PgBouncer with the manual's configuration, except for the ports and a local user list.
 fn start(dir: &Path, port: SocketAddr, to: SocketAddr) -> PgBouncer {
     let users = dir.join("users");
     std::fs::write(&users, format!("\"{USER}\" \"{PASSWORD}\"\n")).expect("a file");
@@ -46,7 +46,7 @@ fn start(dir: &Path, port: SocketAddr, to: SocketAddr) -> PgBouncer {
     let path = ["/usr/sbin/pgbouncer", "/usr/bin/pgbouncer"].map(Path::new);
     let path = path.into_iter().find(|path| path.exists()).expect("PgBouncer: make setup");
     let mut command = match quorate_servers::proxied_postgres::user() {
-        // It does not run as root.
+        // PgBouncer refuses to run as root.
         Some(user) => {
             let mut command = Command::new("setpriv");
             let (uid, gid) = (format!("--reuid={user}"), format!("--regid={user}"));
@@ -59,8 +59,8 @@ fn start(dir: &Path, port: SocketAddr, to: SocketAddr) -> PgBouncer {
     PgBouncer(command.spawn().expect("PgBouncer"))
 }
 
-/// The script of the manual holds back new transactions, and none of its clients notices the switchover. One that does
-/// not end its transaction does not hold it up.
+/// The manual's script pauses new transactions, so that no client notices the switchover. A client
+/// that never ends its transaction does not block it.
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_of_pgbouncer_do_not_notice_a_switchover() {
     let a = Postgres::primary();
@@ -97,7 +97,7 @@ async fn clients_of_pgbouncer_do_not_notice_a_switchover() {
     let slow = enter(port).await;
     slow.batch_execute("BEGIN; INSERT INTO t VALUES (2)").await.expect("a transaction");
 
-    // The switchover is made here; the script only hears when it is over.
+    // The test performs the switchover. The fake `hactl` only waits for it to finish.
     let (begun, over) = (dir.path().join("begun"), dir.path().join("over"));
     let (touched, awaited) = (begun.display(), over.display());
     let text =

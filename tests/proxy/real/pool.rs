@@ -1,8 +1,8 @@
-//! Clients that share servers.
+//! Tests of transaction pooling and read/write splitting.
 
 use super::*;
 
-/// A proxy whose clients share two servers of `a` at most.
+/// Starts a proxy with a pool of at most two connections to `a`.
 pub(super) fn shares(a: &Postgres, change: impl FnOnce(&mut Settings)) -> (Way, SocketAddr) {
     let port = free();
     let way = Way::with(|settings| {
@@ -15,7 +15,7 @@ pub(super) fn shares(a: &Postgres, change: impl FnOnce(&mut Settings)) -> (Way, 
     (way, port)
 }
 
-/// How many sessions the user of these tests has.
+/// Counts the backends of the test user.
 const SESSIONS: &str = "SELECT count(*)::text FROM pg_stat_activity WHERE usename = 'app'";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -26,7 +26,7 @@ async fn many_clients_share_few_servers() {
     let clients = futures_util::future::join_all((0..30).map(|_| enter(port))).await;
     clients[0].batch_execute("CREATE TABLE t (n int, s text)").await.expect("a table");
 
-    // Each has prepared the same by a name of its own, and has settings of its own.
+    // Each client prepares the same statement under its own name, and has its own settings.
     let work = clients.iter().enumerate().map(|(i, client)| async move {
         let set = format!("SET app.tenant = '{i}'");
         client.batch_execute(&set).await.expect("a setting");
@@ -48,7 +48,7 @@ async fn many_clients_share_few_servers() {
     );
     let sessions: u32 = ask(&clients[0], SESSIONS).await.parse().expect("a number");
     assert!(sessions <= 2, "{sessions}");
-    // What one has set, another one has not.
+    // One client's settings do not reach another.
     let fresh = enter(port).await;
     assert_eq!(ask(&fresh, "SELECT coalesce(current_setting('app.tenant', true), '')").await, "");
     fresh.batch_execute("DISCARD ALL").await.expect("it has nothing");
@@ -75,11 +75,12 @@ async fn what_cannot_come_along_keeps_its_server() {
     one.batch_execute("CREATE TEMP TABLE mine (n int)").await.expect("a table");
     two.batch_execute("SELECT pg_advisory_lock(7)").await.expect("a lock");
     one.batch_execute("INSERT INTO mine VALUES (1)").await.expect("its own table");
-    // Both servers are taken now: whoever waits for one can give that up, and is told in the end.
+    // Both connections are pinned now. A waiting client can cancel, or else gets an error after the
+    // timeout.
     cancelled(port, &third, "SELECT 1").await;
     let (code, text) = told(&third.batch_execute("SELECT 1").await.unwrap_err());
     assert!(code == "53300" && text.contains("all 2 servers"), "{code} {text}");
-    // Free again: others can have it.
+    // Once unpinned, the connection serves other clients.
     two.batch_execute("SELECT pg_advisory_unlock(7)").await.expect("no lock");
     let fourth = enter(port).await;
     fourth.batch_execute("SELECT 1").await.expect("a server");
@@ -120,7 +121,7 @@ async fn shared_servers_are_those_of_the_next_primary() {
     assert_eq!(ask(&idle, "SELECT string_agg(n::text, ' ' ORDER BY n) FROM t").await, "1 3");
 }
 
-/// Standbys read, and nobody sees an older state than it has seen.
+/// Standbys serve reads, and no client sees an older state than it has already seen.
 #[tokio::test(flavor = "multi_thread")]
 async fn standbys_read_what_a_client_has_written() {
     let a = Postgres::primary();
@@ -160,7 +161,7 @@ async fn standbys_read_what_a_client_has_written() {
         }
     }
 
-    // A standby that stands still serves whoever has seen nothing newer, and nobody else.
+    // A standby with paused replay serves only clients that have seen nothing newer.
     let other = b.superuser().await;
     other.batch_execute("SELECT pg_wal_replay_pause()").await.expect("it stands still");
     client.execute(&insert, &[&i32::MAX]).await.expect("a row");
@@ -174,12 +175,13 @@ async fn standbys_read_what_a_client_has_written() {
     let again = async { while read().await.0 != at_b {} };
     tokio::time::timeout(SOON, again).await.expect("the standby reads again");
 
-    // What only looks like a read is done by the primary, and so is what the client wants there.
+    // The primary runs statements that only look like reads, and those that the client routes
+    // there.
     assert_eq!(ask(&fresh, "SELECT n FROM next").await, "1");
-    // It has been at the primary: a standby serves it again once it has caught up.
+    // The client has used the primary, so a standby serves it again only after catching up.
     let transaction = async || {
         fresh.batch_execute("BEGIN READ ONLY").await.expect("a transaction");
-        // All of it is read there.
+        // The whole transaction runs on one server.
         let port = ask(&fresh, PORT).await;
         fresh.batch_execute("COMMIT").await.expect("an end");
         port
@@ -192,7 +194,7 @@ async fn standbys_read_what_a_client_has_written() {
     client.batch_execute("SELECT 1").await.expect("the primary reads for it");
 }
 
-/// What the one has must not reach the other, whatever way it was set.
+/// Session state must not leak between clients, however it was set.
 #[tokio::test(flavor = "multi_thread")]
 async fn nobody_gets_what_is_of_another_client() {
     let a = Postgres::primary();
@@ -205,7 +207,7 @@ async fn nobody_gets_what_is_of_another_client() {
     )
     .await
     .expect("a function");
-    // The server lists such a setting nowhere.
+    // PostgreSQL does not list custom settings.
     assert_eq!(ask(&one, "SELECT enter('42')").await, "42");
     let hidden = "SELECT coalesce(current_setting('app.tenant', true), '')";
     assert_eq!(ask(&two, hidden).await, "");
@@ -216,7 +218,7 @@ async fn nobody_gets_what_is_of_another_client() {
     assert_eq!(ask(&two, "SELECT lastval()::text").await, "1");
     two.batch_execute("COMMIT").await.expect("an end");
 
-    // A table has changed: who prepares anew gets the new columns.
+    // After a table changes, a newly prepared statement gets the new columns.
     let old = one.prepare("SELECT * FROM t").await.expect("a statement");
     assert_eq!(one.query(&old, &[]).await.expect("a row")[0].len(), 2);
     two.batch_execute("ALTER TABLE t ADD more int").await.expect("a column");
@@ -224,7 +226,7 @@ async fn nobody_gets_what_is_of_another_client() {
     assert_eq!(told(&error).0, "0A000", "{error:?}");
     let new = one.prepare("SELECT * FROM t").await.expect("a statement");
     assert_eq!(one.query(&new, &[]).await.expect("a row")[0].len(), 3);
-    // A statement whose table is gone can still be given up by its name.
+    // A statement whose table was dropped can still be deallocated by name.
     one.batch_execute("DROP TABLE t; PREPARE x AS SELECT 1; DEALLOCATE x").await.expect("an end");
     one.batch_execute("DEALLOCATE ALL").await.expect("nothing is left");
     let again = one.prepare("SELECT 'x'").await.expect("a statement");

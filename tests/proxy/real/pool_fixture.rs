@@ -30,7 +30,7 @@ impl Pooled {
         client
     }
 
-    /// Has another client use the pool.
+    /// Runs a query from another client, which takes over the pooled connection.
     pub(super) async fn interpose(&self) {
         self.client("SELECT 1").await;
     }

@@ -1,4 +1,4 @@
-//! Session state stays with its client, however it was created.
+//! Tests that session state stays with its client, however it was created.
 
 use super::*;
 use crate::pool_fixture::{Pooled, answer};
@@ -28,7 +28,8 @@ async fn what_a_trigger_leaves_stays_with_its_client() {
         .await;
     let remote =
         format!("'host=127.0.0.1 port={} user=postgres dbname=postgres'", pooled.primary.port);
-    // What the first client does, a query, and its answers for another client and for the first one.
+    // The first client's command, a query, and its results for another client and for the first
+    // one.
     for (command, query, other, own) in [
         ("SET app.tenant = 'a'", "SELECT count(*) FROM docs", "0", "1"),
         ("SET work_mem = '3MB'", "SHOW work_mem", "4MB", "3MB"),
@@ -159,7 +160,7 @@ async fn a_statement_means_what_it_meant_at_its_parse() {
         }
     }
 
-    // The same for the constants in the plans of functions.
+    // This also holds for the constants in the plans of functions.
     let function = format!(
         "CREATE FUNCTION seconds() RETURNS text LANGUAGE plpgsql AS $$BEGIN RETURN ({epoch}); END$$"
     );
@@ -175,7 +176,7 @@ async fn a_statement_means_what_it_meant_at_its_parse() {
     let new = enter(pooled.port).await;
     assert_eq!(new.prepare(insert).await.expect("it").params()[0].name(), "timestamp");
     assert_eq!(before.params()[0].name(), "date");
-    // Its rows would be misread as integers.
+    // The old statement's rows would be misread as integers.
     for _ in 0..2 {
         let error = old.query(&all, &[]).await.unwrap_err();
         let routine = error.as_db_error().and_then(|error| error.routine());

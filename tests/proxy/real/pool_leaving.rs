@@ -1,4 +1,4 @@
-//! A client may disconnect in any protocol state.
+//! Tests that a pooled client may disconnect in any protocol state.
 
 use super::*;
 use crate::pool_fixture::{Pooled, answer};

@@ -1,4 +1,4 @@
-//! The limits and timeouts of pools.
+//! Tests of pool limits and timeouts.
 
 use quorate_proxy::PoolOverride;
 

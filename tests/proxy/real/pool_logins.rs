@@ -1,9 +1,10 @@
-//! A login to a pool is judged as PostgreSQL would judge it now, and established sessions do not depend on it.
+//! Tests that a pooled login gets the result that PostgreSQL would give now, and that established
+//! sessions are unaffected.
 
 use super::*;
 use crate::pool_fixture::{Pooled, answer};
 
-/// What a new client gets for a query: its answer, or the SQLSTATE with which it is refused.
+/// Runs a query on a new connection. Returns its value, or the SQLSTATE of the failure.
 async fn on_login(port: SocketAddr, sql: &str) -> String {
     match open(port, USER).await {
         Ok(client) => answer(&client, sql).await,
@@ -18,7 +19,7 @@ async fn a_new_login_gets_what_a_direct_login_gets() {
     let replace =
         format!("ALTER ROLE app RENAME TO former; CREATE ROLE app LOGIN PASSWORD '{PASSWORD}'");
     let become_superuser = "SET SESSION AUTHORIZATION postgres; SELECT current_user";
-    // It keeps the pool and its connection in use.
+    // This session keeps the pool and its connection in use.
     let established = enter(pooled.port).await;
     for (change, query) in [
         ("ALTER ROLE app SUPERUSER", become_superuser),

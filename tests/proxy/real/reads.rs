@@ -1,8 +1,8 @@
-//! What standbys carry out, and what their clients may rely on.
+//! Tests of read/write splitting and read-your-writes consistency.
 
 use super::*;
 
-/// A primary with tables, its standby, and a proxy with the port `auto`.
+/// Starts a primary with tables, its standby, and a proxy with the `auto` port.
 async fn spread(consistency: Consistency) -> (Postgres, Postgres, Way, SocketAddr) {
     let a = Postgres::primary();
     let tables = "CREATE TABLE t (n int); CREATE SEQUENCE s; CREATE UNLOGGED TABLE unlogged (n int); \
@@ -41,7 +41,7 @@ async fn a_user_reads_by_any_port_what_it_has_written_by_another() {
             let insert = format!("INSERT INTO t VALUES ({n})");
             match writer {
                 Some(writer) => writer.batch_execute(&insert).await.expect("a row"),
-                // Another driver, whose sessions begin with other settings.
+                // Another driver, whose sessions start with different settings.
                 None => {
                     _ = quorate_servers::proxied_postgres::psql(
                         auto.port(),
@@ -76,7 +76,7 @@ async fn a_user_reads_by_any_port_what_it_has_written_by_another() {
         alone.batch_execute(&format!("INSERT INTO t VALUES ({n})")).await.expect("a row");
         assert!(ask(stays, last).await.ends_with(&format!(" {n}")));
     }
-    // But not for what is not committed, and reaches no standby.
+    // The session does not wait for uncommitted writes, which may not reach the standby.
     alone.batch_execute("BEGIN; INSERT INTO t VALUES (103)").await.expect("a row");
     assert!(ask(stays, last).await.ends_with(" 102"));
     alone.batch_execute("COMMIT").await.expect("an end");
@@ -91,8 +91,8 @@ async fn a_user_reads_by_any_port_what_it_has_written_by_another() {
     at_standby(reader).await;
 }
 
-/// A real standby judges what is taken for a read: it works there, or is refused without effect and done once by the
-/// primary.
+/// A real standby decides on statements classified as reads: each either succeeds there, or fails
+/// without effect and runs once on the primary.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_statement_works_and_has_its_effect_once() {
     let (a, b, _way, auto) = spread(Consistency::Session).await;
@@ -100,7 +100,7 @@ async fn every_statement_works_and_has_its_effect_once() {
     let effects =
         "SELECT (count(*) + (SELECT last_value + is_called::int FROM s))::text FROM unlogged";
     let effects = async || ask(&primary, effects).await.parse::<i32>().expect("a number");
-    // What it reads, whether a standby can, and how much it changes.
+    // The source to read from, whether a standby can serve it, and the number of changes it makes.
     for (source, reads, changes) in [
         ("t", true, 0),
         ("(VALUES (1)) AS v", true, 0),
@@ -120,7 +120,7 @@ async fn every_statement_works_and_has_its_effect_once() {
             ),
         ] {
             for is_simple in [false, true] {
-                // It has seen nothing, so that every standby will do.
+                // A new client has seen nothing, so any standby qualifies.
                 let (client, before) = (enter(auto).await, effects().await);
                 let port = if is_simple {
                     let answers = client.simple_query(&sql).await.expect(&sql);

@@ -1,4 +1,5 @@
-//! What a session has of its own: it comes along, once, and reaches nobody else.
+//! Tests that session state migrates with its client, is restored exactly once, and does not leak
+//! to other clients.
 
 use tokio::sync::mpsc;
 use tokio_postgres::AsyncMessage;
@@ -10,7 +11,7 @@ fn message(tag: u8, body: &[u8]) -> Vec<u8> {
     [&[tag][..], &(body.len() as u32 + 4).to_be_bytes(), body].concat()
 }
 
-/// The next message of a server: its tag, and all of it.
+/// Reads the next backend message. Returns its type and its full encoding.
 async fn hear(stream: &mut TcpStream) -> Option<(u8, Vec<u8>)> {
     let heard = async {
         let (tag, length) = (stream.read_u8().await.ok()?, stream.read_u32().await.ok()?);
@@ -21,7 +22,7 @@ async fn hear(stream: &mut TcpStream) -> Option<(u8, Vec<u8>)> {
     tokio::time::timeout(SOON, heard).await.expect("an answer")
 }
 
-/// A client that says what no driver would.
+/// A client that sends raw protocol messages, including ones that no driver would.
 pub(super) struct Bare(TcpStream);
 
 impl Bare {
@@ -36,7 +37,7 @@ impl Bare {
         self.0.write_all(&said).await.expect("room");
     }
 
-    /// The SQLSTATE of the answer; empty where all went well.
+    /// Reads up to ReadyForQuery. Returns the SQLSTATE of the error, or an empty string on success.
     pub(super) async fn outcome(&mut self) -> String {
         let mut outcome = String::new();
         while let Some((tag, whole)) = hear(&mut self.0).await {
@@ -59,7 +60,7 @@ pub(super) const BIND: (u8, &[u8]) = (b'B', b"\0\0\0\0\0\0\0\0");
 pub(super) const EXECUTE: (u8, &[u8]) = (b'E', b"\0\0\0\0\0");
 pub(super) const SYNC: (u8, &[u8]) = (b'S', b"");
 
-/// A client, and what it is told without having asked: notices and notifications.
+/// Connects a client, and returns a channel of its notices and notifications.
 async fn attentive(port: SocketAddr) -> (Client, mpsc::UnboundedReceiver<String>) {
     let (client, mut line) = config(port, USER).connect(NoTls).await.expect("a session");
     let (tell, told) = mpsc::unbounded_channel();
@@ -79,7 +80,7 @@ async fn next(told: &mut mpsc::UnboundedReceiver<String>) -> String {
     tokio::time::timeout(SOON, told.recv()).await.expect("news").expect("a session")
 }
 
-/// Waits until so many sessions meet a condition on `pg_stat_activity`.
+/// Waits until this many sessions meet a condition on `pg_stat_activity`.
 async fn until_there(superuser: &Client, sessions: usize, condition: &str) {
     let count = format!(
         "SELECT count(*)::text FROM pg_stat_activity WHERE usename = 'app' AND {condition}"
@@ -87,7 +88,7 @@ async fn until_there(superuser: &Client, sessions: usize, condition: &str) {
     until(condition, async || ask(superuser, &count).await == sessions.to_string()).await;
 }
 
-/// The sessions that rest after the proxy has asked what they have.
+/// Matches sessions that are idle after the proxy's state query.
 const ASKED: &str = "state = 'idle' AND query LIKE 'SELECT ''setting''%'";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -100,7 +101,7 @@ async fn what_stood_beside_a_prepare_is_not_repeated() {
                 PREPARE X AS SELECT $a$;$a$ /* ; */; PREPARE \"Y\" (int) AS SELECT $1";
     one.batch_execute(text).await.expect("two statements");
     for _ in 0..2 {
-        // The server is another client's in between.
+        // Another client uses the connection in between.
         assert_eq!(ask(&two, "SELECT count(*)::text FROM t").await, "1");
         assert_eq!(ask(&one, "EXECUTE x").await, ";");
         one.batch_execute("EXECUTE \"Y\" (1)").await.expect("it has come along");
@@ -192,7 +193,7 @@ async fn nobody_gets_the_number_of_another_client() {
     for alone in ["VACUUM (ANALYZE) t", "CREATE INDEX CONCURRENTLY ON t (id)"] {
         one.execute(alone, &[]).await.expect(alone);
     }
-    // What only looks like it is served as anything else.
+    // A statement that only resembles `lastval()` is not treated specially.
     let alike = "SELECT lastvalue FROM t WHERE lastvalue IN ($1, 'lastval()')";
     assert!(two.query(alike, &[&"currval"]).await.expect("no rows").is_empty());
 }
@@ -238,13 +239,14 @@ async fn large_parameters_are_not_kept() {
     let (b, auto) = (a.standby(), free());
     let (way, pool) = shares(&a, |settings| settings.clusters[0].auto = Some(auto));
     way.tell(Cluster { standbys: vec![follows(b.server())], ..led_by(1, &a.server()) });
-    // The names of a message of 500 MB have no end.
+    // A Bind message of 500 MB whose names are not terminated.
     let mut endless = Bare::enter(pool).await;
     let begun = [&b"B\x20\0\0\0"[..], &[b'x'; 9000]].concat();
     endless.0.write_all(&begun).await.expect("room");
     assert_eq!(endless.outcome().await, "08P01");
 
-    // What a standby refuses is repeated at the primary, which only what was kept can be.
+    // A statement that a standby rejects is retried on the primary only if it was small enough to
+    // buffer.
     let large = format!("INSERT INTO t VALUES ('{}')", "x".repeat(2_000_000));
     until("a standby refuses what is too large to be kept", async || {
         let client = enter(auto).await;
@@ -263,7 +265,7 @@ async fn a_client_that_shares_goes_on_listening_at_the_next_primary() {
     let (way, port) = shares(&a, |_| {});
     let (client, mut news) = attentive(port).await;
     client.batch_execute("LISTEN news").await.expect("a channel");
-    // This is passed on once the server was asked.
+    // This is forwarded after the state query has run.
     client.batch_execute("NOTIFY news, 'first'").await.expect("news");
     assert_eq!(next(&mut news).await, "first");
     assert_eq!(way.proxy.ledger().accounts()[0].bound, 0);
@@ -271,7 +273,7 @@ async fn a_client_that_shares_goes_on_listening_at_the_next_primary() {
     a.stop();
     b.promote();
     way.tell(led_by(2, &b.server()));
-    // It says nothing itself.
+    // The client itself sends nothing.
     let other = b.superuser().await;
     until("it hears the next primary", async || {
         other.batch_execute("NOTIFY news, 'second'").await.expect("news");
@@ -305,7 +307,8 @@ async fn one_pool_is_for_a_user_and_a_database_whatever_else_clients_say() {
     until("free servers have made room", async || ask(&superuser, few).await == "true").await;
 }
 
-/// The driver speaks 3.0: its first packet is changed on the way, and so is the key that it is given.
+/// The driver speaks protocol 3.0, so the test rewrites its startup packet and intercepts its
+/// cancel key.
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_that_share_may_speak_the_protocol_of_postgresql_18() {
     let a = Postgres::primary();
@@ -327,7 +330,7 @@ async fn clients_that_share_may_speak_the_protocol_of_postgresql_18() {
             }
             match (tag, whole.get(8)) {
                 (b'Z', _) => return key,
-                // The two questions of SCRAM.
+                // The two SCRAM challenges.
                 (b'R', Some(10 | 11)) => length = far.read(&mut said).await.expect("an answer"),
                 _ => {}
             }

@@ -1,4 +1,5 @@
-//! Clients that are too many, too slow or half gone, and queries that are cancelled at an awkward moment.
+//! Tests with connection floods, slow and half-closed clients, proxy handover, and badly timed
+//! cancel requests.
 
 use tokio::net::TcpSocket;
 
@@ -53,7 +54,7 @@ async fn a_client_that_does_not_listen_holds_up_its_own_server_alone() {
     let waits = "SELECT count(*) || coalesce(min(wait_event), '') FROM pg_stat_activity \
                  WHERE application_name = 'deaf'";
     until("its server waits", async || ask(&other, waits).await == "1ClientWrite").await;
-    // It ends its half of the connection, and keeps the other.
+    // The client half-closes its connection.
     deaf.shutdown().await.expect("an end");
     until("its server is left", async || ask(&other, waits).await == "0").await;
     assert_eq!(way.proxy.clients(), 1);
@@ -81,7 +82,7 @@ async fn nobody_is_reset_while_one_proxy_follows_another() {
     use std::io::{Read as _, Write as _};
     let mut way = Way::with(|_| {});
     let (port, over) = (way.rw, std::sync::Arc::new(std::sync::OnceLock::new()));
-    // Each asks whether it can encrypt, which needs no server.
+    // Each client sends an SSLRequest, which needs no server.
     let knock = move || {
         let mut line = std::net::TcpStream::connect(port)?;
         line.set_read_timeout(Some(SOON))?;
@@ -92,7 +93,7 @@ async fn nobody_is_reset_while_one_proxy_follows_another() {
         tokio::task::spawn_blocking(move || {
             while over.get().is_none() {
                 knock()?;
-                // Or the system runs out of ports.
+                // Avoids exhausting the ephemeral ports.
                 std::thread::sleep(Duration::from_millis(1));
             }
             Ok::<_, std::io::Error>(())
@@ -118,7 +119,8 @@ pub(super) async fn until_clients_wait(way: &Way) {
     until("clients wait", async || newcomer().await.is_err()).await;
 }
 
-/// Applications that give up and connect anew would fill the proxy while they wait, and have everything done twice.
+/// Otherwise, applications that time out and reconnect would fill the proxy and have their
+/// statements run twice.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_leaves_during_a_switchover_frees_its_place() {
     let a = Postgres::primary();
@@ -143,7 +145,7 @@ async fn a_client_that_leaves_during_a_switchover_frees_its_place() {
     assert_eq!(ask(&enter(way.rw).await, "SELECT (to_regclass('t') IS NULL)::text").await, "true");
 }
 
-/// Its client has given it up, so it must not be carried out by the next primary.
+/// The client has canceled the query, so the next primary must not run it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_query_is_cancelled_while_it_waits_for_a_switchover() {
     let (a, pool) = (Postgres::primary(), free());

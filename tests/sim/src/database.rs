@@ -1,20 +1,9 @@
-//! The driver of a simulated database: the modelled PostgreSQL under the modelled guard.
+//! Database driver of the simulator: a modeled PostgreSQL under a modeled guard.
 //!
-//! Owns [`SimDatabase`], the simulator's implementation of [`Database`]. It does what production's
-//! driver does (`src/agent/database`) with the same bounds, and decides nothing; changes of leadership
-//! are production's own steps (`src/agent/steps`). What runs outlives the daemon: it belongs to a
-//! [`Machine`].
-//! [`Databases`] has all machines, and is told what happens to their power.
-//!
-//! ```text
-//!   registry                  who is where, and what travels as a value
-//!   machine  links  files     guard, PostgreSQL, connections, files beside the data
-//!   remote  servers           questions of other members; sessions of applications
-//!   faults                    what can be done to a machine
-//!   server                    the server as production's steps see it
-//!   settings  process  seal  lead  hand_over  replica  observe  upkeep
-//!                             the driver
-//! ```
+//! [`SimDatabase`] implements [`Database`]. It mirrors production's driver, with the same timeouts,
+//! and makes no decisions. Promotions and switchovers run production's own steps. Running processes
+//! outlive the daemon, because they belong to a [`Machine`]. [`Databases`] holds all machines and
+//! is notified of their power events and faults.
 
 mod faults;
 mod files;
@@ -69,23 +58,23 @@ pub use machine::Machine;
 type Result<T> = std::result::Result<T, Error>;
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Nothing is left half-changed by what runs under these locks.
+    // Code that runs under these locks never leaves the data half-updated.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What is remembered between calls, in one life of the daemon. None of it is needed for safety.
+/// State cached between calls, for one run of the daemon. None of it is needed for safety.
 #[derive(Default)]
 struct Memory {
-    /// The guard that is ours.
+    /// Guard that this driver is attached to.
     guard: Option<GuardId>,
-    /// With which setting the walsenders run.
+    /// Setting that the walsenders run with.
     walsenders: Walsenders,
-    /// Whether the first checkpoint of this tree as a primary was asked for.
+    /// Whether the first checkpoint after this tree's promotion was requested.
     checkpointed: bool,
-    /// The checkpoints that are written before an ordered stop.
+    /// Checkpoints that precede a clean shutdown.
     readying: Option<Readying>,
     following: Option<Following>,
-    /// The settings of the running standby for when it has found its primary.
+    /// Settings to apply to the running standby once it has connected to its primary.
     settled: Option<Settings>,
     installed: Option<Settings>,
     known_primary: bool,
@@ -93,12 +82,12 @@ struct Memory {
     notices: Vec<(NoticeCode, String)>,
 }
 
-/// A member's database, in one life of its daemon.
+/// A member's simulated database, for one run of its daemon.
 pub struct SimDatabase {
     member: MemberName,
     machine: Machine,
     tree: Arc<watch::Sender<Tree>>,
-    /// Whether the tree was told to end in order, and gets on with it.
+    /// Whether a clean shutdown was requested and is making progress.
     stopping: AtomicBool,
     memory: Arc<Mutex<Memory>>,
     turn: Arc<files::Turn>,
@@ -124,7 +113,7 @@ impl SimDatabase {
         self.memory.clone()
     }
 
-    /// Forgets what was true of the process tree that is gone.
+    /// Clears the cached state of a process tree that has exited.
     fn forget_tree(&self) {
         let mut memory = self.memory();
         let (guard, notices) = (memory.guard.take(), std::mem::take(&mut memory.notices));
@@ -136,7 +125,7 @@ impl SimDatabase {
     }
 }
 
-/// All machines with a member. Clones are handles of the same machines.
+/// All simulated machines that host a member. Clones share the same machines.
 #[derive(Clone)]
 pub struct Databases {
     registry: registry::Registry,
@@ -144,7 +133,7 @@ pub struct Databases {
 }
 
 impl Databases {
-    /// A machine for each node of these places that has a member.
+    /// Creates a machine for each node that has a member.
     pub fn new(topology: &Topology, places: &[Place], observer: &Observer) -> Self {
         let registry = registry::Registry::default();
         let machine = |node: Node| {
@@ -155,12 +144,12 @@ impl Databases {
         Self { registry, machines }
     }
 
-    /// The machine of a node that has a member.
+    /// Returns the machine of a node, if it has a member.
     pub fn machine(&self, node: Node) -> Option<Machine> {
         self.machines.get(&node).cloned()
     }
 
-    /// Takes a member's database on for an agent that starts, on a task of its daemon.
+    /// Creates the database driver for a starting agent. Runs on a task of its daemon.
     pub async fn take_on(&self, place: &Place, member: &Member) -> Result<Arc<SimDatabase>> {
         let Some(machine) = self.machine(place.node) else {
             return Err(Error::Machine(format!("there is no place for {}", member.name)));
@@ -169,32 +158,32 @@ impl Databases {
         Ok(Arc::new(SimDatabase::new(member.name.clone(), machine)))
     }
 
-    /// The machine has lost its power; all its tasks are dropped.
+    /// Handles a machine's power loss, which drops all its tasks.
     pub fn machine_died(&self, place: &Place, torn: bool) {
         if let Some(machine) = self.machine(place.node) {
-            // Of what was not synced a part can have come to the disk by itself.
+            // Some unsynced WAL may have reached the disk anyway.
             let most = if torn { 8 } else { 0 };
             let records = exec::with_rng(place.machine, |rng| rng.between(0, most)) as usize;
             machine.power_lost(Tail { records });
         }
     }
 
-    /// The machine has been booted.
+    /// Handles a machine's boot.
     pub fn machine_started(&self, place: &Place) {
         if let Some(machine) = self.machine(place.node) {
             machine.power_back();
         }
     }
 
-    /// A fault of the plan, under its number there, begins on this node. Those that concern neither
-    /// guard nor PostgreSQL nor its disk are told all the same.
+    /// Starts the fault with this index in the schedule on a node. Faults that do not affect the
+    /// guard, PostgreSQL or its disk are passed in too.
     pub fn begin(&self, place: &Place, number: usize, fault: &schedule::Kind) {
         if let Some(machine) = self.machine(place.node) {
             machine.begin_fault(number, fault);
         }
     }
 
-    /// A fault that lasts ends.
+    /// Ends an ongoing fault.
     pub fn end(&self, place: &Place, number: usize) {
         if let Some(machine) = self.machine(place.node) {
             machine.end_fault(number);

@@ -1,16 +1,17 @@
-//! The disk under a Raft store.
+//! Simulated disk under a Raft store.
 //!
-//! Owns [`Disk`], which outlives processes and machines, and [`Engine`], the key-value engine that
-//! one process has open on it. What RocksDB promises holds here too, and nothing more:
-//! - one writer takes everything that waits, writes it, syncs once where anybody asked for that,
-//!   and reports; nothing is readable before;
-//! - a process that dies loses what was not written; what was written lies in the system's cache,
-//!   and the next process finds it, and syncs it before it answers (recovery writes tables out);
-//! - a machine that dies keeps a prefix of what no sync has covered;
-//! - after an error every later write fails, and nobody knows how much of the last one is there.
+//! A [`Disk`] outlives processes and machines. An [`Engine`] is the key-value engine that one
+//! process has open on it. It gives RocksDB's guarantees and no more:
+//! - One writer takes all queued batches, writes them, syncs once if any batch asked for it, and
+//!   reports completion. Nothing is readable before that.
+//! - A process crash loses unwritten data. Written data stays in the page cache. The next process
+//!   finds it and syncs it before serving requests, because recovery flushes tables.
+//! - A machine crash keeps a prefix of the unsynced data.
+//! - After an error, all later writes fail, and it is unknown how much of the failed write
+//!   persisted.
 //!
-//! Beyond the promise, for experiments that must be told apart: a disk that reports a sync which it
-//! did not do ([`Disk::lie`]), and one that keeps a part of a batch ([`Disk::tear`]).
+//! Two faults violate these guarantees, for experiments that must be evaluated separately:
+//! reporting a sync without doing it ([`Disk::lie`]) and keeping part of a batch ([`Disk::tear`]).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -24,28 +25,28 @@ use tokio::sync::Notify;
 
 use crate::Rt;
 
-/// Bound of one group of writes, as in production.
+/// Maximum number of batches in one group commit, as in production.
 const GROUP_JOBS_MAX: usize = 256;
 
 type Value = Arc<Vec<u8>>;
 type Image = BTreeMap<(Space, Vec<u8>), Value>;
 
-/// One change, with a value that images share.
+/// One put or delete. The value is shared between images.
 type Put = ((Space, Vec<u8>), Option<Value>);
 
-/// How fast a disk is, in microseconds: each duration is drawn between the two.
+/// Disk latency ranges in microseconds. Each duration is drawn from its range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Speed {
-    /// To write a group.
+    /// Time to write a group.
     pub write_us: (u64, u64),
-    /// To sync it.
+    /// Time to sync a group.
     pub sync_us: (u64, u64),
-    /// To open the store.
+    /// Time to open the store.
     pub open_us: (u64, u64),
 }
 
 impl Default for Speed {
-    /// A solid-state disk.
+    /// Latencies of a solid-state disk.
     fn default() -> Self {
         Self { write_us: (10, 60), sync_us: (200, 2_500), open_us: (5_000, 40_000) }
     }
@@ -56,20 +57,20 @@ struct Inner {
     speed: Speed,
     durable: Image,
     snapshot: Option<Image>,
-    /// Written, and not synced: in the system's cache.
+    /// Batches in the page cache: written but not synced.
     dirty: Vec<Vec<Put>>,
-    /// A sync takes this long at least.
+    /// Minimum duration of a sync.
     slowness: Duration,
     stuck: bool,
     failing: bool,
     lying: bool,
     tearing: bool,
-    /// Which process has it open.
+    /// ID of the process that has the disk open.
     holder: Option<u64>,
     opened: u64,
 }
 
-/// A disk. Clones are handles of one disk.
+/// A simulated disk. Clones are handles to the same disk.
 #[derive(Clone)]
 pub struct Disk {
     inner: Arc<Mutex<Inner>>,
@@ -85,7 +86,6 @@ fn apply(image: &mut Image, puts: &[Put]) {
     }
 }
 
-/// What a disk is asked to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Work {
     Write,
@@ -98,7 +98,7 @@ fn io(text: &str) -> Error {
 }
 
 impl Disk {
-    /// An empty disk, whose durations and losses are drawn from `rng`.
+    /// Creates an empty disk whose latencies and losses are drawn from `rng`.
     pub fn new(rng: Stream, speed: Speed) -> Self {
         let inner = Inner {
             rng,
@@ -123,12 +123,12 @@ impl Disk {
 
     // ---- faults ----
 
-    /// Makes each sync take so long at least; zero ends it.
+    /// Sets the minimum duration of each sync. Zero ends the fault.
     pub fn slow(&self, sync: Duration) {
         self.lock().slowness = sync;
     }
 
-    /// While this is so, nothing ends: neither a write nor a sync nor an opening.
+    /// While set, no write, sync or open completes.
     pub fn stick(&self, stuck: bool) {
         self.lock().stuck = stuck;
         if !stuck {
@@ -136,31 +136,30 @@ impl Disk {
         }
     }
 
-    /// While this is so, every write, sync and opening fails.
+    /// While set, every write, sync and open fails.
     pub fn fail(&self, failing: bool) {
         self.lock().failing = failing;
     }
 
-    /// While this is so, syncs are reported and not done. Beyond what the product promises to
-    /// bear.
+    /// While set, syncs report success but do nothing. This is outside the product's fault model.
     pub fn lie(&self, lying: bool) {
         self.lock().lying = lying;
     }
 
-    /// While this is so, a crash of the machine may keep a part of a batch. Beyond what the product
-    /// promises to bear.
+    /// While set, a machine crash may keep part of a batch. This is outside the product's fault
+    /// model.
     pub fn tear(&self, tearing: bool) {
         self.lock().tearing = tearing;
     }
 
-    /// The process that had the disk open is gone. Call it after its tasks were dropped.
+    /// Releases the disk after its process has exited. Call this after the process's tasks are
+    /// dropped.
     pub fn process_died(&self) {
         self.lock().holder = None;
     }
 
-    /// The machine has lost its power: of what was not synced a prefix is left, as drawn. Call it
-    /// after the tasks of the process were dropped. Returns how many batches were kept, and how
-    /// many lost.
+    /// Simulates power loss: a random prefix of the unsynced batches survives. Call this after the
+    /// process's tasks are dropped. Returns the numbers of batches kept and lost.
     pub fn machine_died(&self) -> (usize, usize) {
         let mut inner = self.lock();
         inner.holder = None;
@@ -178,7 +177,7 @@ impl Disk {
         (keep, dirty.len() - keep)
     }
 
-    /// Everything on the disk is gone, as after its replacement.
+    /// Erases all contents, as if the disk were replaced.
     pub fn wipe(&self) {
         let mut inner = self.lock();
         inner.durable.clear();
@@ -200,15 +199,15 @@ impl Disk {
         }
     }
 
-    /// Whether nothing was ever written, or everything was wiped.
+    /// Returns whether the disk was never written or has been wiped.
     pub fn is_empty(&self) -> bool {
         let inner = self.lock();
         inner.durable.is_empty() && inner.dirty.is_empty()
     }
 
-    // ---- work ----
+    // ---- I/O ----
 
-    /// Waits as long as this takes, and while the disk is stuck.
+    /// Waits for the operation's latency, and then for as long as the disk is stuck.
     async fn work(&self, work: Work) {
         let takes = {
             let mut inner = self.lock();
@@ -222,7 +221,7 @@ impl Disk {
         };
         Rt::sleep(takes).await;
         loop {
-            // Made before the look, so that a release in between is not missed.
+            // Register before the check so that a release in between is not missed.
             let released = self.released.notified();
             if !self.lock().stuck {
                 return;
@@ -231,10 +230,10 @@ impl Disk {
         }
     }
 
-    /// Opens the store for the process whose task calls this, and starts its writer.
+    /// Opens the store for the calling task's process and starts its writer.
     ///
     /// # Errors
-    /// The disk fails, or another process has it open.
+    /// The disk is failing, or another process has it open.
     pub async fn open(&self) -> Result<Arc<Engine>, Error> {
         let error =
             |reason: &str| Error::Open { path: "raft".to_owned(), reason: reason.to_owned() };
@@ -255,7 +254,7 @@ impl Disk {
             if inner.failing {
                 return Err(error("input/output error"));
             }
-            // What was found in the log is written out, and synced, before anything is answered.
+            // Recovery flushes and syncs the data found in the store's log before serving requests.
             if !inner.lying {
                 inner.sync();
                 inner.durable.clone()
@@ -271,7 +270,7 @@ impl Disk {
         Ok(Arc::new(Engine(shared)))
     }
 
-    /// Whether a process has it open.
+    /// Returns whether a process has the disk open.
     pub fn is_open(&self) -> bool {
         self.lock().holder.is_some()
     }
@@ -285,7 +284,6 @@ impl Inner {
     }
 }
 
-/// The lock on the store.
 struct Held {
     disk: Disk,
     number: u64,
@@ -323,7 +321,7 @@ impl Shared {
     }
 }
 
-/// What a process has open. Dropping it does what waits, and lets go of the disk.
+/// A store opened by one process. Dropping it completes the queued writes and releases the disk.
 pub struct Engine(Arc<Shared>);
 
 impl Drop for Engine {
@@ -333,7 +331,7 @@ impl Drop for Engine {
     }
 }
 
-/// A group on its way to the disk. A process that dies in the middle of it leaves a prefix.
+/// A group being written. If the process crashes during the write, a prefix remains.
 struct InFlight<'a> {
     disk: &'a Disk,
     batches: Vec<Vec<Put>>,
@@ -357,7 +355,7 @@ impl Drop for InFlight<'_> {
     }
 }
 
-/// The writer: it ends once the engine is closed and everything that waited is done.
+/// Runs the writer until the engine is closed and the queue is empty.
 async fn write(shared: Arc<Shared>, held: Held) {
     let mut failed: Option<Error> = None;
     loop {
@@ -382,7 +380,7 @@ async fn write(shared: Arc<Shared>, held: Held) {
             let mut state = shared.lock();
             group.iter().for_each(|job| apply(&mut state.readable, &job.puts));
         }
-        // Outside the lock: the receiver may read, or write again.
+        // Run callbacks outside the lock: they may read or write again.
         for job in group {
             (job.done)(failed.clone().map_or(Ok(()), Err));
         }
@@ -403,7 +401,7 @@ async fn carry_out(disk: &Disk, batches: Vec<Vec<Put>>, sync: bool) -> Result<()
     disk.work(Work::Sync).await;
     let mut inner = disk.lock();
     if inner.failing {
-        // The system may have dropped any end of what it was to write.
+        // The kernel may have dropped any suffix of the data to be synced.
         let whole = inner.dirty.len();
         let lost = inner.rng.below(whole.min(group) as u64 + 1) as usize;
         inner.dirty.truncate(whole - lost);

@@ -1,15 +1,11 @@
-//! Does what a plan says: faults begin and end, operators act.
+//! Fault injection: executes the faults and operator actions of a plan.
 //!
-//! Owns [`Faults`]: when each fault begins and ends, whom it hits, and what all that go on together
-//! make of a node. Faults overlap in any order, so the state of a node is always worked out anew
-//! from those that go on. At the horizon every fault ends.
+//! [`Faults`] decides when each fault starts and ends and which node it targets. Faults overlap in
+//! any order, so a node's state is always recomputed from all active faults. Every fault ends at
+//! the plan's horizon.
 //!
-//! ```text
-//!   links      what they make of the network
-//!   roles      whom they hit, and what they wait for
-//!   machines   what they make of a node
-//!   acts       what operators do
-//! ```
+//! Submodules cover network faults, node faults, target and trigger resolution, and operator
+//! actions.
 
 mod acts;
 mod links;
@@ -32,7 +28,7 @@ pub(crate) use roles::events;
 
 const MILLI: Nanos = 1_000_000;
 
-/// What waits for an event: since when, for what, and what it is.
+/// A fault or operator action that waits for an event: its index in the plan and its trigger.
 #[derive(Debug, Clone, Copy)]
 enum Waiting {
     Fault(usize, Trigger),
@@ -51,16 +47,17 @@ struct Inner {
 struct State {
     links: Links,
     machines: Machines,
-    /// Faults that go on, by their place in the plan.
+    /// Active faults, keyed by index in the plan.
     active: BTreeMap<usize, schedule::Node>,
 }
 
-/// The faults of a run. Clones share them.
+/// The fault injector of a run. Clones share state.
 #[derive(Clone)]
 pub struct Faults(Arc<Inner>);
 
 impl Faults {
-    /// Those of a plan, for these nodes and machines of clients, on a network of this quality.
+    /// Creates the injector for a plan, given the nodes, the client machines and the baseline
+    /// network quality.
     pub fn new(
         plan: &Plan,
         nodes: &[Node],
@@ -96,7 +93,7 @@ impl Faults {
         self.0.plan.horizon_ms * MILLI
     }
 
-    /// Sets every fault and every act of the plan on its way.
+    /// Schedules every fault and operator action of the plan.
     pub fn start(&self) {
         for (number, fault) in self.0.plan.faults.iter().enumerate() {
             let own = self.clone();
@@ -118,7 +115,7 @@ impl Faults {
         exec::at(self.horizon(), move || own.end_all());
     }
 
-    /// Something has happened that faults and acts may wait for.
+    /// Fires the faults and operator actions that wait for this event.
     pub fn note(&self, event: Event) {
         let due: Vec<Waiting> = {
             let mut waiting = self.waiting();
@@ -193,7 +190,7 @@ impl Faults {
         }
     }
 
-    /// What a fault of the network does to which links; `None` for other faults.
+    /// Returns the link rule of a network fault, or `None` for other faults.
     fn rule(&self, kind: &Kind) -> Option<Rule> {
         let all: Vec<schedule::Node> = (0..self.0.nodes.len()).collect();
         let machine = |n: schedule::Node| self.0.nodes[n].place().machine;
@@ -257,7 +254,7 @@ impl Faults {
     }
 }
 
-/// The node of a role that was looked up.
+/// Returns the node of an already resolved fault target.
 fn node(who: Who) -> Option<schedule::Node> {
     match who {
         Who::Node(node) => Some(node),

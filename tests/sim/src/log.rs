@@ -1,8 +1,7 @@
-//! What production code logs, as lines of the trace.
+//! `tracing` subscriber that writes production log events to the simulation trace.
 //!
-//! Owns a `tracing` subscriber that writes the events of this crate's production code into the
-//! trace of the running simulation. No real time is in it. openraft's own events are left out:
-//! they print instants as wall-clock times, and there are thousands a second.
+//! The output contains no real time. Events from openraft are omitted because they print wall-clock
+//! times and occur thousands of times per second.
 
 use std::fmt::{self, Write as _};
 use std::sync::Once;
@@ -13,10 +12,10 @@ use tracing::span::{Attributes, Id, Record};
 use tracing::subscriber::Interest;
 use tracing::{Event, Level, Metadata, Subscriber};
 
-/// Where production code is in this crate.
+/// Module paths of the production code in this crate.
 const PRODUCTION: [&str; 4] =
     ["quorate_agent::", "quorate_controller::", "quorate_raft::", "quorate_agent_rpc::"];
-/// Its composition, and what stands in for the rest.
+/// Module paths of the simulated node and database.
 const STAND_INS: [&str; 2] = ["quorate_sim::node", "quorate_sim::database"];
 
 struct Log;
@@ -28,11 +27,11 @@ fn wanted(metadata: &Metadata<'_>) -> bool {
         && (PRODUCTION.iter().any(&ours) || STAND_INS.iter().any(ours))
 }
 
-/// Installs the subscriber for this process. Does nothing the second time.
+/// Installs the subscriber for this process. Later calls do nothing.
 pub fn install() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        // Fails only where a test has installed another one: then that one is meant.
+        // Fails only if a test has installed its own subscriber, which then takes precedence.
         drop(tracing::subscriber::set_global_default(Log));
     });
 }
@@ -45,7 +44,7 @@ struct Line {
 
 impl Visit for Line {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        // Writing to a string does not fail.
+        // Writing to a `String` cannot fail.
         let _ = match field.name() {
             "message" => write!(self.message, "{value:?}"),
             name => write!(self.fields, " {name}={value:?}"),
@@ -74,7 +73,7 @@ impl Subscriber for Log {
     }
 
     fn new_span(&self, _: &Attributes<'_>) -> Id {
-        // No span is wanted, so none is made: see `wanted`.
+        // Never called: `wanted` disables all spans.
         Id::from_u64(1)
     }
 

@@ -1,4 +1,4 @@
-//! Runs simulations.
+//! Command-line interface of the simulator.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -13,10 +13,10 @@ use quorate_sim::run::play::{Told, play};
 use quorate_sim::run::{hunt, outcome::Outcome};
 use quorate_world::schedule::{self, Plan, Profile};
 
-// Simulated code that asks for real time or real randomness ends the process.
+// Abort the process if simulated code uses real time or real randomness.
 quorate_world::tripwire!();
 
-/// Runs Quorate's production code in a simulated world, from one seed.
+/// Runs Quorate's production code in a deterministic simulation, from a seed.
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Arguments {
@@ -50,35 +50,35 @@ impl ValueEnum for ProfileName {
 enum Sub {
     /// Run many seeds.
     Run {
-        /// How many.
+        /// Number of seeds to run.
         #[arg(long, default_value_t = 100)]
         seeds: u64,
-        /// The first.
+        /// First seed.
         #[arg(long, default_value_t = 1)]
         from: u64,
-        /// On how many threads.
+        /// Number of threads.
         #[arg(long, default_value_t = 2)]
         jobs: u64,
-        /// Run each a second time in a process of its own, and compare the hashes.
+        /// Run each seed a second time in a separate process, and compare the hashes.
         #[arg(long)]
         verify: bool,
-        /// What kind of plans.
+        /// Kind of plans to generate.
         #[arg(long, default_value = "all")]
         profile: ProfileName,
-        /// Leave Raft out: controllers agree in a simpler way, and a run takes less time.
+        /// Replace Raft with a simplified consensus model, which makes runs faster.
         #[arg(long)]
         fast: bool,
-        /// Begin no further seed after so many violations.
+        /// Start no more seeds after this many violations.
         #[arg(long, default_value_t = 3)]
         violations_max: u64,
-        /// Most runs to make the first failing plan smaller; 0 not to try.
+        /// Maximum number of runs for shrinking the first failing plan; 0 disables shrinking.
         #[arg(long, default_value_t = 150)]
         shrink_runs: u32,
-        /// Where failing plans are written to.
+        /// Output directory for failing plans.
         #[arg(long, default_value = "target/sim")]
         out: PathBuf,
     },
-    /// Run one seed, or the plan of a file, and tell what happened.
+    /// Run one seed or plan file, and print a report.
     Replay {
         #[command(flatten)]
         which: Which,
@@ -86,14 +86,14 @@ enum Sub {
         #[arg(long)]
         trace: bool,
     },
-    /// Make a failing plan smaller, and tell what is left.
+    /// Shrink a failing plan, and print a report of the result.
     Shrink {
         #[command(flatten)]
         which: Which,
-        /// Most runs.
+        /// Maximum number of runs.
         #[arg(long, default_value_t = 500)]
         runs: u32,
-        /// Where the smaller plan is written to.
+        /// Output directory for the shrunk plan.
         #[arg(long, default_value = "target/sim")]
         out: PathBuf,
     },
@@ -102,37 +102,37 @@ enum Sub {
         #[command(flatten)]
         which: Which,
     },
-    /// Run all plans of a directory, each twice, and compare the hashes.
+    /// Run every plan in a directory twice, and compare the hashes.
     Regressions {
-        /// Of `.json` files.
+        /// Directory of `.json` plan files.
         dir: PathBuf,
     },
-    /// Leave out one rule after the other, and see how soon that is found.
+    /// Enable each mutant in turn, and measure how soon it is detected.
     #[command(alias = "teeth")]
     Mutants {
-        /// Only these, divided by commas.
+        /// Comma-separated list of mutants to run.
         #[arg(long, value_delimiter = ',')]
         only: Vec<String>,
-        /// The first seed.
+        /// First seed.
         #[arg(long, default_value_t = 1)]
         from: u64,
-        /// Most seeds for each.
+        /// Maximum number of seeds per mutant.
         #[arg(long, default_value_t = 300)]
         seeds_max: u64,
-        /// Longest search for each, in seconds of real time.
+        /// Maximum search time per mutant, in seconds of real time.
         #[arg(long, default_value_t = 600)]
         wall_s_max: u64,
-        /// How many processes.
+        /// Number of processes.
         #[arg(long, default_value_t = 2)]
         jobs: usize,
     },
-    /// Run one seed, and print what it came to as JSON.
+    /// Run one seed, and print the outcome as JSON.
     #[command(hide = true)]
     Outcome {
         #[command(flatten)]
         which: Which,
     },
-    /// Search for one rule that is left out, and print what it took as JSON.
+    /// Search for one mutant, and print the result as JSON.
     #[command(hide = true)]
     Hunt {
         #[arg(long)]
@@ -146,22 +146,22 @@ enum Sub {
     },
 }
 
-/// Which plan.
+/// Selects the plan to run.
 #[derive(Debug, clap::Args)]
 struct Which {
-    /// That of this seed.
+    /// Generate the plan from this seed.
     #[arg(long, required_unless_present = "plan")]
     seed: Option<u64>,
-    /// What kind of plan the seed gives.
+    /// Kind of plan to generate from the seed.
     #[arg(long, default_value = "all")]
     profile: ProfileName,
-    /// Leave Raft out.
+    /// Replace Raft with a simplified consensus model.
     #[arg(long, conflicts_with = "plan")]
     fast: bool,
-    /// That of this file.
+    /// Read the plan from this file.
     #[arg(long, conflicts_with = "seed")]
     plan: Option<PathBuf>,
-    /// Leave this rule out.
+    /// Enable this mutant, which disables one safety rule.
     #[arg(long)]
     without: Option<String>,
 }
@@ -254,7 +254,7 @@ fn report(outcome: &Outcome, campaign: &Campaign) {
     }
 }
 
-#[allow(clippy::disallowed_methods)] // how long it takes is measured in real time
+#[allow(clippy::disallowed_methods)] // elapsed time is measured in real time
 fn many(campaign: &Campaign, shrink_runs: u32, out: &Path) -> Result<bool, String> {
     let begun = Instant::now();
     let (figures, failed) = campaign.run(|outcome| report(outcome, campaign));

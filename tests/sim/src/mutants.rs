@@ -1,94 +1,95 @@
-//! The mutants: which rule can be left out, and what has to notice.
+//! Table of mutants: which safety rule each one disables, and which checker must detect it.
 //!
-//! Owns the table alone, as data. Each case names a [`Mutant`], the checker that is expected to
-//! find it, and the story in which it does harm: which faults, in which order, and why. Checkers judge
-//! what clients and an observer of all machines see; none of them looks at the place of the bug.
+//! Each case names a [`Mutant`], the expected checker, and the scenario in which the mutant does
+//! harm: which faults, in which order, and why. Checkers use only what clients and an observer of
+//! all machines can see. None of them inspects the mutated code.
 
 use quorate_domain::mutant::Mutant;
 
-/// Who is expected to notice. Any other checker of them will do as well.
+/// The checker expected to detect a mutant. Detection by any other checker also counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Finder {
-    /// At every instant at most one PostgreSQL acknowledges writes.
+    /// At most one PostgreSQL server acknowledges writes at any instant.
     OneWriter,
     /// No acknowledged write is lost.
     Kept,
-    /// What was read on an active primary does not vanish.
+    /// Rows read on an active primary do not disappear.
     Read,
-    /// No two controllers hold different commands for applied at one place of the log.
+    /// No two controllers apply different commands at the same Raft log index.
     Agreed,
-    /// Once faults end, the cluster is whole again within a bound.
+    /// After faults end, the cluster recovers within a time limit.
     Heals,
-    /// Trouble of a minority of controllers, and of no other, ends no epoch.
+    /// Faults that affect only a minority of controllers end no epoch.
     Calm,
     /// The faults cause as many failovers as the plan states.
     Failovers,
 }
 
-/// The quickest runs that can express it.
+/// The fastest kind of run that can expose a mutant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum World {
-    /// Fast ones, in which controllers agree without the product's Raft.
+    /// Fast runs, which replace Raft with a simplified consensus model.
     Fast,
-    /// Those with it.
+    /// Runs with production Raft.
     Raft,
 }
 
-/// Settings and conditions without which it cannot be found.
+/// Settings and conditions required to detect a mutant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Needs {
     /// Nothing special.
     Nothing,
-    /// Asynchronous commits, and clients that set a session to be writable by themselves:
-    /// `default_transaction_read_only` is no fence.
+    /// Asynchronous commits, and clients that make their own session writable:
+    /// `default_transaction_read_only` is not a fence.
     RudeClients,
-    /// Clocks within the bound of the specification, and that bound so wide that it matters beside
-    /// the margins of the lease: 100,000 ppm with the default times.
+    /// Clock drift within the configured bound, with a bound wide enough to exceed the lease
+    /// margins: 100,000 ppm with the default timings.
     WideClocks,
-    /// Clocks beyond the bound.
+    /// Clock drift beyond the bound.
     BadClocks,
     /// A write quorum of two.
     TwoConfirm,
-    /// Standbys that others are copied from (`clonefrom`).
+    /// Standbys that serve as clone sources (`clonefrom`).
     CloneFrom,
     /// Five members.
     Five,
-    /// Elections, transfers of the leadership and slow disks, in the moments that matter.
+    /// Elections, Raft leadership transfers and slow disks at critical moments.
     Elections,
-    /// One controller in trouble that does not lead, and nothing else.
+    /// Faults on one Raft follower only.
     OneFollower,
-    /// Standbys of which one has what another lacks.
+    /// Standbys that have received different amounts of WAL.
     Losses,
-    /// Processes of the primary that stand still or die, and clients that notice.
+    /// Primary processes that hang or die, and clients that can detect it.
     Hands,
-    /// Members that are removed and come back.
+    /// Members that are removed and rejoin.
     Leavers,
-    /// Controllers apart from members, and failsafe.
+    /// Failsafe mode, with controllers on other nodes than the members.
     Failsafe,
-    /// New primaries that are held up before they open.
+    /// New primaries that are delayed before they accept writes.
     Openings,
-    /// Takeovers that do not wait for a lease.
+    /// Early failovers, which do not wait for the lease to expire.
     Early,
     /// Damaged WAL, reverted members and cloned standbys.
     Witnesses,
     /// Faults that leave most of the cluster working.
     Degraded,
-    /// More at the right moment than is ever drawn: the plan of its name in `directed/`, with one seed after the other.
+    /// Timing too precise for generated plans. The plan named after the mutant in `directed/` runs
+    /// with successive seeds.
     Directed,
 }
 
-/// One rule that is left out.
+/// One mutant and how to detect it.
 #[derive(Debug, Clone, Copy)]
 pub struct Case {
-    /// Which. Its documentation says what is left out.
+    /// The mutant. Its documentation says which rule it disables.
     pub mutant: Mutant,
-    /// Who has to notice.
+    /// The checker expected to detect it.
     pub finder: Finder,
-    /// Where it can be seen.
+    /// The kind of run that exposes it.
     pub world: World,
-    /// What it takes.
+    /// The conditions required to detect it.
     pub needs: Needs,
-    /// The story.
+    /// The scenario in which it does harm.
     pub story: &'static str,
 }
 
@@ -101,13 +102,13 @@ impl Case {
         Self { needs, ..self }
     }
 
-    /// The name, as it is written on a command line: `vote-not-synced`.
+    /// Returns the name used on the command line, such as `vote-not-synced`.
     pub fn name(&self) -> String {
         name(self.mutant)
     }
 }
 
-/// The name of a mutant: its words in lower case, joined by dashes.
+/// Returns a mutant's name in kebab case.
 pub fn name(mutant: Mutant) -> String {
     let mut name = String::new();
     for c in format!("{mutant:?}").chars() {
@@ -119,7 +120,7 @@ pub fn name(mutant: Mutant) -> String {
     name
 }
 
-/// All that a simulation has to find.
+/// All mutants that the simulation must detect.
 pub const CASES: &[Case] = &[
     // ---- the domain ----
     case(
@@ -327,7 +328,7 @@ pub const CASES: &[Case] = &[
         "Commits wait for nobody, and the primary is cut off, its clients not.",
     )
     .with(Needs::Early),
-    // ---- the Raft part ----
+    // ---- Raft ----
     case(
         Mutant::LeaderRestored,
         Finder::Agreed,
@@ -391,7 +392,7 @@ pub const CASES: &[Case] = &[
          is cut off.",
     )
     .with(Needs::Elections),
-    // ---- controller, agent and session ----
+    // ---- controller, agent and RPC ----
     case(
         Mutant::LedgerKept,
         Finder::OneWriter,
@@ -521,7 +522,7 @@ case(Mutant::RevertedVotes, Finder::Agreed, World::Raft, "A reverted follower el
          it is promoted.",
     )
     .with(Needs::Failsafe),
-    // ---- behind the interface to the database ----
+    // ---- database driver ----
     case(
         Mutant::GuardCountsMonotonic,
         Finder::OneWriter,
@@ -601,7 +602,7 @@ case(Mutant::FollowedEpochCounts,
          on disk.",
     )
     .with(Needs::Losses),
-    // ---- two witnesses of one fact ----
+    // ---- disagreeing reports of one fact ----
     case(
         Mutant::UnreadableWalCounts,
         Finder::Kept,
@@ -628,8 +629,8 @@ case(Mutant::FollowedEpochCounts,
     .with(Needs::Witnesses),
 ];
 
-/// Rules that are kept twice: without one of them the other still holds in a simulation, so no
-/// checker can see it. With what keeps it.
+/// Mutants of redundant rules, each with the mechanism that still protects the invariant. No
+/// checker can detect them in a simulation.
 pub const KEPT_TWICE: &[(Mutant, &str)] = &[
     (
         Mutant::ExpiryOfAnyTerm,
@@ -654,8 +655,8 @@ pub const KEPT_TWICE: &[(Mutant, &str)] = &[
     ),
 ];
 
-/// Rules whose story drawn plans seldom or never tell, with who does find them in every `make test`. A simulation looks for
-/// them only by name.
+/// Mutants that generated plans rarely or never expose, each with the test that detects it in every
+/// `make test`. The simulation searches for them only when they are requested by name.
 pub const FOUND_ELSEWHERE: &[(Mutant, &str)] = &[
     (Mutant::AsyncIsSilenced, MODEL),
     (Mutant::CatchUpDiverged, MODEL),

@@ -1,11 +1,6 @@
-//! Simulated nodes: a machine, its disk, and one `hanode` after the other on it.
+//! Simulated nodes: a machine, its disk, and the successive `hanode` processes that run on it.
 //!
-//! ```text
-//!   daemon      one process, as `src/node.rs` composes it
-//!   controller  its controller, as `src/node/controller.rs` composes it
-//!   front       what of it the outside reaches
-//!   alarms      what is wrong with it
-//! ```
+//! The daemon and its controller are assembled in the same way as in production.
 
 pub mod alarms;
 pub mod controller;
@@ -33,36 +28,33 @@ use crate::raft::{self, Agreement, AsyncRuntime as _, Peer};
 use crate::transport::{self, Wire};
 use crate::world::Observer;
 
-/// After how long the service manager starts a daemon that has ended (`RestartSec` of the unit).
+/// Delay before the service manager restarts a daemon that has exited (the unit's `RestartSec`).
 const RESTART_AFTER: Duration = Duration::from_secs(1);
 
-/// Where something runs.
+/// Location of a node in the simulation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Place {
     /// Index of the node in the topology.
     pub node: schedule::Node,
-    /// Its machine.
     pub machine: MachineId,
 }
 
-/// What a node is set up with.
+/// Initial configuration of a node.
 #[derive(Clone)]
 pub struct Setup {
-    /// Where it is.
     pub place: Place,
-    /// Its name.
     pub name: NodeName,
-    /// Its Raft settings where it is a controller. The members may change with the configuration.
+    /// Raft settings, if the node is a controller. Reconfiguration may change the Raft members.
     pub raft: Option<raft::Options>,
-    /// What controllers agree by instead of Raft, in a fast run.
+    /// The consensus model that replaces Raft in a fast run.
     pub agreement: Option<Agreement>,
-    /// Its member, where it has one.
+    /// The node's cluster member, if it has one.
     pub member: Option<Member>,
     /// Addresses of the controllers.
     pub controllers: Vec<String>,
-    /// Time between two reports.
+    /// Interval between the agent's status reports.
     pub report_every: Duration,
-    /// Reaches the other nodes.
+    /// Transport to the other nodes.
     pub wire: Wire,
 }
 
@@ -72,9 +64,9 @@ struct State {
     fronts: Fronts,
     daemon: Option<ScopeId>,
     signal: Option<watch::Sender<Option<Signal>>>,
-    /// How many daemons there were.
+    /// Number of daemons started so far.
     lives: u64,
-    /// Whether its service manager runs, or ran when the power went.
+    /// Whether the service manager is running, or was running at power loss.
     started: bool,
     up: bool,
 }
@@ -85,17 +77,17 @@ struct Inner {
     databases: Databases,
     observer: Observer,
     state: Mutex<State>,
-    /// How many faults keep the daemon from being started.
+    /// Number of faults that prevent the daemon from starting.
     held: watch::Sender<u32>,
 }
 
-/// A node. Clones are handles of one node. Its methods belong to the world: nothing that runs on
-/// the node may call them.
+/// A simulated node. Clones are handles to the same node. Only the simulation driver may call its
+/// methods, never code that runs on the node.
 #[derive(Clone)]
 pub struct Node(Arc<Inner>);
 
 impl Node {
-    /// A node whose machine is up, and whose daemon does not run yet.
+    /// Creates a node whose machine is up and whose daemon is not yet running.
     pub fn new(setup: Setup, disk: Disk, databases: Databases, observer: Observer) -> Self {
         let state = State {
             raft: setup.raft.clone(),
@@ -116,48 +108,47 @@ impl Node {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Where it is.
     pub fn place(&self) -> &Place {
         &self.0.setup.place
     }
 
-    /// The disk of its Raft store.
+    /// Returns the disk of the Raft store.
     pub fn disk(&self) -> &Disk {
         &self.0.disk
     }
 
-    /// The databases of all nodes.
+    /// Returns the databases of all nodes.
     pub fn databases(&self) -> &Databases {
         &self.0.databases
     }
 
-    /// The part that its controller takes in the group now.
+    /// Returns the node's controller, if it currently participates in the Raft group.
     pub fn part(&self) -> Option<Part> {
         self.lock().fronts.part()
     }
 
-    /// The process of its daemon, while one runs.
+    /// Returns the daemon's process, if it is running.
     pub fn daemon(&self) -> Option<ScopeId> {
         self.lock().daemon.filter(|scope| exec::is_alive(*scope))
     }
 
-    /// Its Raft id of now, where it is a controller.
+    /// Returns the current Raft ID, if the node is a controller.
     pub fn raft_id(&self) -> Option<u64> {
         self.lock().raft.as_ref().map(|o| o.node_id)
     }
 
-    /// Itself as its peers see it.
+    /// Returns this node's name and address as a Raft peer.
     pub fn peer(&self) -> Peer {
         let name = self.0.setup.name.to_string();
         Peer { address: address(&name), name }
     }
 
-    /// Whether its machine has power.
+    /// Returns whether the machine has power.
     pub fn is_up(&self) -> bool {
         self.lock().up
     }
 
-    /// Changes its configuration: the next daemon has it.
+    /// Changes the configuration. It takes effect at the next daemon start.
     pub fn configure(&self, change: impl FnOnce(&mut Option<raft::Options>, &mut Option<Tags>)) {
         let mut state = self.lock();
         let state = &mut *state;
@@ -168,12 +159,12 @@ impl Node {
         }
     }
 
-    // ---- life ----
+    // ---- lifecycle ----
 
-    /// Starts the service manager, which starts the daemon, and starts it again whenever it ends.
+    /// Starts the service manager, which starts the daemon and restarts it whenever it exits.
     pub fn start(&self) {
         let started = std::mem::replace(&mut self.lock().started, true);
-        // A machine that lost power before this was started when it booted, or will be.
+        // A machine that lost power earlier starts its service manager at boot.
         if started || !self.is_up() {
             return;
         }
@@ -181,20 +172,20 @@ impl Node {
         drop(exec::spawn_on(scope, supervise(self.clone())));
     }
 
-    /// Asks the daemon to end; it is started anew after that.
+    /// Asks the daemon to exit. It is then restarted.
     pub fn signal(&self, signal: Signal) {
         if let Some(sender) = &self.lock().signal {
             sender.send_replace(Some(signal));
         }
     }
 
-    /// Kills the daemon. It is started anew, unless it is held.
+    /// Kills the daemon. It is restarted unless it is held.
     pub fn kill_daemon(&self) {
         let Some(scope) = self.daemon() else { return };
         self.kill_scope(scope);
     }
 
-    /// Keeps the daemon from being started, or no longer does. Holds are counted.
+    /// Adds or releases a hold that prevents the daemon from starting. Holds are counted.
     pub fn hold(&self, is: bool) {
         self.0.held.send_if_modified(|held| {
             *held = if is { *held + 1 } else { held.saturating_sub(1) };
@@ -202,8 +193,8 @@ impl Node {
         });
     }
 
-    /// Cuts the power. Everything that runs on the machine dies, and unsynced writes are lost but
-    /// for a part.
+    /// Cuts the power. All processes on the machine die, and only part of the unsynced writes
+    /// survives.
     pub fn power_off(&self, torn: bool) {
         if !std::mem::replace(&mut self.lock().up, false) {
             return;
@@ -226,7 +217,7 @@ impl Node {
         });
     }
 
-    /// Boots the machine, where it is off.
+    /// Boots the machine if it is off.
     pub fn power_on(&self) {
         if std::mem::replace(&mut self.lock().up, true) {
             return;
@@ -244,7 +235,7 @@ impl Node {
         self.daemon_over();
     }
 
-    /// The daemon's tasks are gone: so is what it held.
+    /// Releases the daemon's resources after its tasks are dropped.
     fn daemon_over(&self) {
         let fronts = {
             let mut state = self.lock();
@@ -261,7 +252,7 @@ impl Node {
         crate::trace(|| format!("{name}: hanode is gone"));
     }
 
-    /// Starts a daemon, and returns how to wait for its end.
+    /// Starts a daemon and returns its scope and join handle.
     fn launch(&self) -> (ScopeId, exec::JoinHandle<Result<(), Failed>>) {
         let setup = &self.0.setup;
         let machine = setup.place.machine;
@@ -295,7 +286,8 @@ impl Node {
         transport::serve(scope, &fronts);
         let own = address(setup.name.as_str());
         let mut controllers = setup.controllers.clone();
-        // The own one first, where there is one: it knows the leader as soon as anybody.
+        // Try the local controller first, if there is one: it learns of the leader as early as any
+        // other.
         controllers.sort_by_key(|address| *address != own);
         let daemon = Daemon {
             node: setup.name.clone(),
@@ -316,12 +308,12 @@ impl Node {
     }
 }
 
-/// The address of a node of this name.
+/// Returns the address of the node with this name.
 pub fn address(name: &str) -> String {
     format!("{name}:7400")
 }
 
-/// The service manager of a node.
+/// Runs a node's service manager.
 async fn supervise(node: Node) {
     let mut held = node.0.held.subscribe();
     loop {
@@ -335,7 +327,7 @@ async fn supervise(node: Node) {
             Ok(Err(error)) => format!("hanode has ended: {error}"),
             Err(error) => format!("hanode has ended: {error}"),
         });
-        // Whatever of the process is left ends with it.
+        // Kill any remaining tasks of the process.
         if node.lock().daemon == Some(scope) {
             node.kill_scope(scope);
         }
@@ -343,13 +335,13 @@ async fn supervise(node: Node) {
     }
 }
 
-/// The members of a Raft group: ids from 1, in the order of the nodes.
+/// Builds the members of a Raft group, with IDs from 1 in node order.
 pub fn peers(nodes: impl IntoIterator<Item = (schedule::Node, NodeName)>) -> BTreeMap<u64, Peer> {
     let peer = |name: NodeName| Peer { address: address(name.as_str()), name: name.to_string() };
     nodes.into_iter().map(|(node, name)| (first_id(node), peer(name))).collect()
 }
 
-/// The Raft id that a node has first.
+/// Returns a node's initial Raft ID.
 pub fn first_id(node: schedule::Node) -> u64 {
     node as u64 + 1
 }

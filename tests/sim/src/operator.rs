@@ -1,9 +1,10 @@
-//! What an operator asks of the control plane, by the path of the API.
+//! Operator requests to the control plane, following the same steps as the API.
 //!
-//! Owns switchover and failover as `src/api/operate.rs` does them on the leader (confirm by a
-//! barrier, check, propose), and changes of the controllers as `src/api/nodes.rs` proposes them. What
-//! the API refuses of those by who answers just now is proposed here all the same: that can change
-//! before any step is taken. Each runs as a task of the node that is asked, so that it dies with it.
+//! Switchover and failover run as on the production leader: confirm leadership with a read barrier,
+//! check, then propose. Controller changes are proposed as the API proposes them. Changes that the
+//! API would refuse because of current reachability are proposed anyway, since reachability can
+//! change before any step is taken. Each request runs as a task of the node that receives it, so it
+//! dies with that node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,111 +26,90 @@ use crate::node;
 use crate::node::front::Part;
 use crate::raft::{Metrics, ProposeError};
 
-/// Longest wait for a barrier, as in the API.
+/// Timeout of a read barrier, as in the API.
 const BARRIER_MAX: Duration = Duration::from_secs(2);
-/// Longest wait for a proposal, as in the API.
+/// Timeout of a proposal, as in the API.
 const PROPOSAL_MAX: Duration = Duration::from_secs(5);
-/// How long a node that is to be added is waited for: the least that the API takes, so that a run can
-/// see it given up.
+/// Time to wait for a node being added. This is the minimum that the API accepts, so that a run can
+/// see it expire.
 const EXPIRES_MS: u64 = 60_000;
-/// Longest wait for a move of the Raft leadership.
+/// Timeout of a Raft leadership transfer.
 const TRANSFER_MAX: Duration = Duration::from_secs(2);
 
-/// What an operator asks for.
+/// An operator request.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Request {
-    /// To hand the leadership of the cluster over.
+    /// Switches the primary over to another member.
     Switchover {
-        /// To whom; to the best where it is not said.
+        /// The new primary, or `None` for the best candidate.
         target: Option<MemberName>,
     },
-    /// To take the leadership of the cluster from its holder.
+    /// Forces a failover from the current primary.
     Failover {
-        /// For whom; for the best where it is not said.
+        /// The new primary, or `None` for the best candidate.
         target: Option<MemberName>,
         /// Whether acknowledged commits may be lost.
         accept_data_loss: bool,
     },
-    /// To restart a member, in its place where it leads; or all of them, one after the other.
+    /// Restarts one member (in place if it is the primary), or all members in turn.
     Restart {
-        /// Which.
+        /// The member, or `None` for a rolling restart.
         member: Option<MemberName>,
     },
-    /// To copy a standby anew.
-    Reinitialise {
-        /// Which.
-        member: MemberName,
-    },
-    /// To pause.
+    /// Re-clones a standby.
+    Reinitialise { member: MemberName },
+    /// Pauses the cluster.
     Pause,
-    /// To end a pause.
+    /// Ends a pause.
     Resume,
-    /// To remove a standby.
-    Leave {
-        /// Which.
-        member: MemberName,
-    },
-    /// To change the specification.
+    /// Removes a standby.
+    Leave { member: MemberName },
+    /// Changes the cluster configuration.
     Set(Setting),
-    /// To let a removed member come back.
-    Permit {
-        /// Which.
-        member: MemberName,
-    },
-    /// Whether a member belongs to the cluster; refused where it does.
-    Gone {
-        /// Which.
-        member: MemberName,
-    },
-    /// To move the leadership of the control plane to the controller of this Raft id.
+    /// Permits a removed member to rejoin.
+    Permit { member: MemberName },
+    /// Checks whether a member has been removed. Refused if it still belongs to the cluster.
+    Gone { member: MemberName },
+    /// Transfers the Raft leadership.
     Transfer {
-        /// To whom.
+        /// Raft ID of the new leader.
         to: u64,
     },
-    /// To add a controller, under the next Raft id.
-    Add {
-        /// Its node.
-        name: NodeName,
-    },
-    /// To take a controller out, for ever.
+    /// Adds a controller with the next free Raft ID.
+    Add { name: NodeName },
+    /// Removes a controller permanently.
     Remove {
-        /// Its Raft id.
+        /// Raft ID of the controller.
         id: u64,
     },
 }
 
-/// How it ended, from the operator's point of view.
+/// Result of a request, as seen by the operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// It was begun, or done.
+    /// The request was started or completed.
     Begun {
-        /// What the answer said.
+        /// Text of the response.
         text: String,
     },
-    /// A controller is to come in.
+    /// A controller was invited to join.
     Invited {
-        /// The Raft id that it has to run with.
+        /// The Raft ID that it must use.
         id: u64,
     },
-    /// This node does not lead; nothing was begun.
+    /// This node is not the leader. Nothing was started.
     NotLeader,
-    /// It was refused; nothing was begun.
-    Refused {
-        /// Why.
-        why: String,
-    },
-    /// Nobody knows.
-    Unknown {
-        /// Why.
-        why: String,
-    },
+    /// The request was refused. Nothing was started.
+    Refused { why: String },
+    /// The outcome is unknown.
+    Unknown { why: String },
 }
 
 fn refused(why: impl ToString) -> Outcome {
     Outcome::Refused { why: why.to_string() }
 }
 
-/// Asks the node whose part this is.
+/// Executes a request on the given controller.
 pub async fn ask(
     part: &Part,
     clock: &SimClock,
@@ -183,7 +163,7 @@ pub async fn ask(
         },
         Request::Add { name } => add_node(part, clock, name).await.unwrap_or_else(|ended| ended),
         Request::Remove { id } => match leading(part).await {
-            // An answer that was lost meant yes.
+            // An earlier attempt succeeded, but its response was lost.
             Ok(state) if state.nodes.is_removed(id) => {
                 Outcome::Begun { text: "it goes".to_owned() }
             }
@@ -215,7 +195,7 @@ async fn propose_nodes(part: &Part, clock: &SimClock, act: NodesAct) -> Outcome 
     outcome(part.raft.propose_nodes(command, PROPOSAL_MAX).await)
 }
 
-/// The agreed state, once this node is confirmed as the leader.
+/// Returns the committed state after a read barrier confirms this node as the leader.
 async fn leading(part: &Part) -> Result<Arc<ControlState>, Outcome> {
     if !part.raft.role().get().is_leader {
         return Err(Outcome::NotLeader);
@@ -224,7 +204,7 @@ async fn leading(part: &Part) -> Result<Arc<ControlState>, Outcome> {
     Ok(part.raft.applied().get().state.clone())
 }
 
-/// The state and the leader's view, once this node is confirmed as the leader.
+/// Returns the cluster state and the leader's observations after confirming leadership.
 async fn confirmed(
     part: &Part,
     clock: &SimClock,
@@ -236,7 +216,8 @@ async fn confirmed(
     Ok((agreed.clone(), seen))
 }
 
-/// Asks for what is decided on the agreed state and what the leader sees; an error is why not.
+/// Proposes the change that `decide` derives from the committed state and the leader's
+/// observations. An error from `decide` is the reason for refusal.
 async fn decided(
     part: &Part,
     clock: &SimClock,

@@ -1,12 +1,8 @@
-//! What controllers see of Raft: the product's own part, or in fast runs an agreement without it.
+//! Raft interface of the simulated controllers: production Raft, or a simplified consensus model in
+//! fast runs.
 //!
-//! Owns the choice. Everything above, the product's controller and session, sees one [`Handle`]
-//! with the names and answers of `src/raft`, and is the same in both.
-//!
-//! ```text
-//!   agreement  terms, logs and elections of all controllers of a fast run
-//!   seat       one controller's handle on it
-//! ```
+//! The production controller and RPC code see one [`Handle`] with the same methods and results as
+//! the real one, and are identical in both modes.
 
 mod agreement;
 mod seat;
@@ -26,11 +22,11 @@ use quorate_domain::nodes::{Group, NodesCommand, Step};
 use quorate_domain::{Command, Reply};
 use quorate_host::watch;
 
-/// A controller that takes part.
+/// Handle of a controller that participates in consensus.
 pub enum Handle<RT: AsyncRuntime> {
-    /// By the product's own Raft.
+    /// Backed by production Raft.
     Raft(quorate_raft::Handle<RT>),
-    /// By the agreement of a fast run.
+    /// Backed by the consensus model of a fast run.
     Fast(Seat),
 }
 
@@ -43,12 +39,12 @@ impl<RT: AsyncRuntime> Clone for Handle<RT> {
     }
 }
 
-/// What a step that changes the nodes is bound to.
+/// The leadership that a membership change step is bound to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Anchor {
-    /// Of Raft.
+    /// The anchor of production Raft.
     Raft(quorate_raft::Anchor),
-    /// The term of a fast run's leader.
+    /// The leader's term in a fast run.
     Fast(u64),
 }
 
@@ -245,7 +241,8 @@ impl<RT: AsyncRuntime> Handle<RT> {
     pub async fn removed(&self) {
         match self {
             Self::Raft(raft) => raft.removed().await,
-            // It is sent nothing any more, and nobody counts its vote.
+            // In a fast run, a removed controller just receives no messages and its vote is not
+            // counted.
             Self::Fast(_) => std::future::pending().await,
         }
     }

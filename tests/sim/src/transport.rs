@@ -1,12 +1,11 @@
-//! The transports of Raft and of the session, over the simulated network.
+//! Raft and agent RPC transports over the simulated network.
 //!
-//! Owns how a call becomes bytes: a frame that names the method and the call's deadline before the
-//! request, and one byte that tells whether a service answered before the reply. What is between
-//! is what production sends. Each of the two has a port of its own, so that faults can hit one of
-//! them.
+//! A request is prefixed with a header that holds the method and the call's deadline. A reply is
+//! prefixed with one byte that says whether a service responded. The payloads are those of
+//! production. Each transport has its own port, so that faults can target just one.
 //!
-//! As with gRPC, a handler is dropped wherever it is once its caller's deadline has passed on the
-//! server's clock; the network drops it once its caller has hung up.
+//! As with gRPC, a handler is canceled at any await point once the caller's deadline passes on the
+//! server's clock. The network also cancels it when the caller disconnects.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,11 +19,12 @@ use crate::Rt;
 use crate::node::front::{Absent, Fronts};
 use crate::raft::{self, AsyncRuntime as _, Peer};
 
-/// The port of Raft.
+/// Port for Raft.
 pub const RAFT: Port = 1;
-/// The port of the session.
+/// Port for agent RPC.
 pub const SESSION: Port = 2;
-/// Where connections are taken and nothing is said: the kernel's part of the port of a daemon.
+/// Port that accepts connections and sends nothing. Models the kernel's TCP handshake on a daemon's
+/// port.
 pub const DOOR: Port = 3;
 
 /// The port on which simulated servers accept connections from each other.
@@ -33,24 +33,23 @@ pub const REPLICATION: Port = 5433;
 const ANSWERED: u8 = 1;
 const ABSENT: u8 = 0;
 
-/// Where the nodes are: machines by the host in an address.
+/// Maps host names to machines.
 #[derive(Debug, Clone, Default)]
 pub struct Book(Arc<BTreeMap<String, MachineId>>);
 
 impl Book {
-    /// The machines of these hosts.
     pub fn new(machines: impl IntoIterator<Item = (String, MachineId)>) -> Self {
         Self(Arc::new(machines.into_iter().collect()))
     }
 
-    /// The machine that an address is on.
+    /// Resolves an address to its machine.
     pub fn find(&self, address: &str) -> Option<MachineId> {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         self.0.get(host).copied()
     }
 }
 
-/// Calls other nodes. It serves as both transports.
+/// Client for calls to other nodes. Implements both the Raft and the agent RPC transport.
 #[derive(Debug, Clone, Default)]
 pub struct Wire {
     book: Book,
@@ -62,7 +61,6 @@ enum Failed {
 }
 
 impl Wire {
-    /// To the machines of this book.
     pub fn new(book: Book) -> Self {
         Self { book }
     }
@@ -169,7 +167,7 @@ impl quorate_agent_rpc::Transport for Wire {
     }
 }
 
-/// What stands before a request.
+/// Header that precedes a request.
 struct Frame {
     method: u8,
     deadline: Duration,
@@ -195,7 +193,7 @@ impl Frame {
     }
 }
 
-/// Serves a call until it is done, or its deadline has passed here.
+/// Runs a handler until it completes or its deadline passes on this machine.
 async fn within(
     deadline: Duration,
     answer: impl Future<Output = Result<Vec<u8>, Absent>> + Send,
@@ -215,7 +213,8 @@ fn framed(answer: Result<Vec<u8>, Absent>) -> Option<Vec<u8>> {
     })
 }
 
-/// Answers at both ports of the scope's machine, with tasks of the scope, as long as that lives.
+/// Serves the Raft and RPC ports of the scope's machine, with tasks of that scope, for as long as
+/// the scope lives.
 pub fn serve(scope: ScopeId, fronts: &Fronts) {
     debug_assert!(exec::is_alive(scope));
     let mut knocks = net::listen(scope, DOOR);

@@ -1,6 +1,7 @@
-//! A whole simulated world: built from a plan, and run.
+//! A complete simulation built from a plan.
 //!
-//! Owns [`Sim`] and the [`Observer`], who sees all controllers and tells the judge.
+//! [`Sim`] holds the nodes, the network and the faults. The [`Observer`] watches all controllers
+//! and feeds the checkers.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -28,36 +29,35 @@ use crate::transport::{Book, Wire};
 const CONTROL_PLANE: &str = "sim";
 /// Name of the cluster.
 const CLUSTER: &str = "main";
-/// Time between two reports of a member, as the default configuration has it.
+/// Interval between a member's reports, as in the default configuration.
 const REPORT_EVERY: Duration = Duration::from_millis(500);
 
-/// The cluster of the run.
+/// Returns the name of the simulated cluster.
 pub fn cluster_name() -> ClusterName {
     ClusterName::new(CLUSTER).unwrap_or_else(|_| unreachable!("it is a name"))
 }
 
-/// What is known of all controllers, by somebody who sees everything.
+/// An omniscient view of all controllers.
 pub struct Seen {
-    /// Judges what is seen.
     pub judge: Judge,
-    /// What each controller said last of its role.
+    /// The role that each controller last reported.
     pub roles: BTreeMap<schedule::Node, Role>,
-    /// What each has applied.
+    /// The state that each controller has applied.
     pub applied: BTreeMap<schedule::Node, Arc<Applied>>,
-    /// The newest state that any has applied, whether or not it is still there.
+    /// The newest state that any controller has applied, even if that controller has since stopped.
     pub newest: Arc<Applied>,
-    /// What happened, for a person.
+    /// Human-readable record of events.
     pub timeline: Timeline,
 }
 
 type Listener = Arc<dyn Fn(Event) + Send + Sync>;
 
-/// Sees all controllers. Clones share what was seen.
+/// Watches all controllers. Clones share the observations.
 #[derive(Clone)]
 pub struct Observer {
     node: schedule::Node,
     seen: Arc<Mutex<Seen>>,
-    /// Who waits for events.
+    /// Callback for trigger events.
     listener: Arc<Mutex<Option<Listener>>>,
 }
 
@@ -66,7 +66,7 @@ fn micros() -> u64 {
 }
 
 impl Observer {
-    /// One who tells this judge.
+    /// Creates an observer that reports to this checker.
     pub fn new(judge: Judge) -> Self {
         let seen = Seen {
             judge,
@@ -78,18 +78,18 @@ impl Observer {
         Self { node: 0, seen: Arc::new(Mutex::new(seen)), listener: Arc::default() }
     }
 
-    /// The observer of one node.
+    /// Returns a clone that attributes observations to this node.
     pub fn of(&self, node: schedule::Node) -> Self {
         Self { node, ..self.clone() }
     }
 
-    /// Has events told to `listener`, which may not look at what was seen.
+    /// Registers a callback for events. The callback must not access the observations.
     pub fn listen(&self, listener: impl Fn(Event) + Send + Sync + 'static) {
         let mut place = self.listener.lock().unwrap_or_else(PoisonError::into_inner);
         *place = Some(Arc::new(listener));
     }
 
-    /// Something has happened that faults may wait for.
+    /// Reports an event that may trigger faults.
     pub fn event(&self, event: Event) {
         let listener = self.listener.lock().unwrap_or_else(PoisonError::into_inner).clone();
         crate::trace(|| format!("event: {event}"));
@@ -98,27 +98,27 @@ impl Observer {
         }
     }
 
-    /// Notes something on the timeline.
+    /// Adds an entry to the event log.
     pub fn note(&self, node: Option<schedule::Node>, class: Class, text: impl Into<String>) {
         self.seen().timeline.note(micros(), node, class, text);
     }
 
-    /// A fault of the plan begins or ends.
+    /// Logs the start or end of a planned fault.
     pub fn fault(&self, number: usize, node: Option<schedule::Node>, text: impl Fn() -> String) {
         self.note(node, Class::Fault, format!("{number} {}", text()));
     }
 
-    /// An operator says something about an act of the plan.
+    /// Logs the progress of a planned operator action.
     pub fn operator(&self, number: usize, text: impl Fn() -> String) {
         self.note(None, Class::Operator, format!("{number} {}", text()));
     }
 
-    /// What was seen.
+    /// Locks and returns the observations.
     pub fn seen(&self) -> MutexGuard<'_, Seen> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The process of this node's controller has ended.
+    /// Records that this node's controller process has exited.
     pub fn ended(&self, node: schedule::Node) {
         let mut seen = self.seen();
         seen.roles.remove(&node);
@@ -126,7 +126,7 @@ impl Observer {
         seen.judge.controller_ended(node);
     }
 
-    /// Follows the role of a controller, as a task of its process.
+    /// Watches a controller's role. Runs as a task of its process.
     pub async fn watch_role(self, mut role: watch::Receiver<Role>) {
         loop {
             let now = role.get();
@@ -156,8 +156,8 @@ impl Observer {
         }
     }
 
-    /// Follows what a controller applies, as a task of its process. One that was opened anew after
-    /// its disk had failed begins with what is on disk, as after a start.
+    /// Watches a controller's applied state. Runs as a task of its process. A controller that is
+    /// reopened after a disk failure resumes from its durable state, as after a restart.
     pub async fn watch_applied(self, mut applied: watch::Receiver<Arc<Applied>>) {
         self.seen().judge.controller_ended(self.node);
         loop {
@@ -184,9 +184,9 @@ impl Observer {
     }
 }
 
-/// A world with nodes in it. Dropping it ends everything.
+/// A simulated world with its nodes. Dropping it stops everything.
 pub struct Sim {
-    // In the order in which they have to be dropped.
+    // Fields are declared in the required drop order.
     nodes: Vec<Node>,
     faults: Faults,
     databases: Databases,
@@ -198,7 +198,7 @@ pub struct Sim {
 }
 
 impl Sim {
-    /// Builds what the plan describes. Nothing has happened yet.
+    /// Builds the world that the plan describes, without starting it.
     pub fn build(plan: &Plan) -> Self {
         log::install();
         let world = World::new(plan.seed);
@@ -211,7 +211,8 @@ impl Sim {
         let mut boots = exec::stream("boots");
         let machine = |node: schedule::Node| {
             let name = Topology::node_name(node);
-            // Long up, and each for another time: who compares two machines' clocks is found out.
+            // Give each machine a long and different uptime, to expose code that compares the
+            // clocks of two machines.
             let uptime_ns = boots.between(100_000_000_000, 1_000_000_000_000);
             let machine = world.machine(name.as_str(), uptime_ns);
             (name, machine)
@@ -281,7 +282,7 @@ impl Sim {
         Self { nodes, faults, databases, world, _network: network, observer, clients, plan }
     }
 
-    /// Starts all nodes, each within a second, and sets the faults of the plan on their way.
+    /// Starts each node at a random time within one second, and schedules the plan's faults.
     pub fn start(&self) {
         self.faults.start();
         let mut delays = exec::stream("starts");
@@ -291,38 +292,35 @@ impl Sim {
         }
     }
 
-    /// The plan.
     pub fn plan(&self) -> &Plan {
         &self.plan
     }
 
-    /// The world that everything is in.
     pub fn world(&self) -> &World {
         &self.world
     }
 
-    /// The nodes, by index.
+    /// Returns the nodes, by index.
     pub fn nodes(&self) -> &[Node] {
         &self.nodes
     }
 
-    /// The databases of all members.
+    /// Returns the databases of all members.
     pub fn databases(&self) -> &Databases {
         &self.databases
     }
 
-    /// The machine of clients.
+    /// Returns the machine on which clients run.
     pub fn clients(&self) -> MachineId {
         self.clients
     }
 
-    /// Who sees all controllers.
     pub fn observer(&self) -> &Observer {
         &self.observer
     }
 
-    /// Runs until this many milliseconds of true time since the beginning. `hook` is called after
-    /// each step, and may end the run, saying why.
+    /// Runs until `at_ms` milliseconds of true time since the start. `hook` is called after each
+    /// step and may stop the run with a reason.
     pub fn run_until(
         &self,
         at_ms: u64,
@@ -341,14 +339,14 @@ impl Sim {
         }
     }
 
-    /// The established leader of the highest term, as the controllers themselves say.
+    /// Returns the established leader with the highest term, according to the controllers.
     pub fn leader(&self) -> Option<schedule::Node> {
         let seen = self.observer.seen();
         let sure = seen.roles.iter().filter(|(_, role)| role.established);
         sure.max_by_key(|(_, role)| role.term).map(|(node, _)| *node)
     }
 
-    /// What that leader waits for, as it would explain it to an operator.
+    /// Returns what the leader is waiting for, as it would explain it to an operator.
     pub fn findings(&self) -> Vec<String> {
         let part = self.leader().and_then(|node| self.nodes.get(node)?.part());
         let Some(part) = part else { return vec!["no controller leads".to_owned()] };
@@ -360,7 +358,7 @@ impl Sim {
 
 impl Drop for Sim {
     fn drop(&mut self) {
-        // What the nodes hold of daemons goes while the world is there.
+        // Drop the nodes' daemon state while the world still exists.
         self.nodes.clear();
     }
 }

@@ -1,10 +1,9 @@
-//! Who judges a run: black-box checkers of what clients were told and could see, and of what
-//! controllers agree on.
+//! Black-box checkers for a run: what clients were told and could read, and what controllers
+//! applied.
 //!
-//! Owns the rules (`violation`), the history of clients and what was promised to them (`promises`,
-//! with the sums it needs in `required`), the one writer (`writers`), the replicated state
-//! (`agreement`) and the end (`finale`). [`Judge`] is all of them behind one door. No checker knows
-//! how anything is done. Imports the domain's invariants.
+//! They check durability and ordering of writes, the single-writer rule, agreement on the
+//! replicated state, and convergence at the end. [`Judge`] combines them. No checker depends on
+//! implementation details.
 
 mod agreement;
 mod finale;

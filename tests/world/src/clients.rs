@@ -1,16 +1,10 @@
-//! Clients: applications that write and read all the time, and remember what they were told.
+//! Simulated client applications that continuously write and read rows and report the results to
+//! the checker.
 //!
-//! Owns the tasks of clients on a machine of their own, how they find the server that takes writes
-//! (as libpq does with several hosts and `target_session_attrs=read-write`), and the place on each
-//! server's machine where their connections end. What a server is comes behind [`Servers`]. All of it
-//! is told to the judge as clients know it. May import the executor, the network, plans and checkers.
-//!
-//! ```text
-//!   writer  reader     what applications do
-//!   link               one connection, from the client's side
-//!   front              the other side of it, on the server's machine
-//!   wire               what is said on it
-//! ```
+//! Clients run on their own machine. They find the writable server as libpq does with several hosts
+//! and `target_session_attrs=read-write`. Their connections terminate at a listener on each
+//! server's machine, which reaches the server through [`Servers`]. The checker learns only what the
+//! clients know.
 
 mod front;
 mod link;
@@ -35,58 +29,59 @@ use crate::schedule::{Node, Workload};
 pub use front::attend;
 pub use wire::Role;
 
-/// The port of PostgreSQL.
+/// PostgreSQL's port.
 pub const PORT: u16 = 5432;
 
-/// A session of a server, by a number that the server gives.
+/// ID of a session, assigned by the server.
 pub type Backend = u64;
 
-/// Why a server does not do it.
+/// Reason why a server did not execute a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Refused {
-    /// It says why. Nothing was done.
+    /// The server returned an error. Nothing was done.
     Said(String),
-    /// Who would have to answer is stopped: ask again.
+    /// The process that would respond is suspended. Retry later.
     Silent,
-    /// The session is gone.
+    /// The session has ended.
     Gone,
 }
 
-/// How a commit ended.
+/// Result of a commit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Commit {
-    /// Without any notice, on this timeline.
+    /// Acknowledged without a notice, on this timeline.
     Acknowledged(u64),
-    /// Done, and the wait for standbys was given up, as a notice says.
+    /// Committed locally, with a notice that the wait for standbys was canceled.
     Unconfirmed,
-    /// Not done, for this reason.
+    /// Not committed, for this reason.
     Refused(String),
 }
 
-/// PostgreSQL servers, as those who are connected to them know them. Every method is called where
-/// and when a statement arrives at the server.
+/// PostgreSQL servers as seen by their clients. Each method is called on the server's machine at
+/// the time a statement arrives.
 pub trait Servers: Clone + Send + Sync + 'static {
-    /// Opens a session. `rude` ones set `default_transaction_read_only` off for themselves.
+    /// Opens a session, which optionally turns `default_transaction_read_only` off for itself.
     ///
     /// # Errors
-    /// Nothing listens, or it takes no connections now.
+    /// The server is not running or is not accepting connections.
     fn open(&self, node: Node, rude: bool) -> Result<Backend, Refused>;
 
-    /// What the server says of itself in this session: `pg_is_in_recovery()`,
-    /// `SHOW transaction_read_only`, and the number of its timeline.
+    /// Returns the server's role in this session: `pg_is_in_recovery()`, `SHOW
+    /// transaction_read_only`, and the timeline ID.
     ///
     /// # Errors
-    /// The session is gone.
+    /// The session has ended.
     fn role(&self, node: Node, session: Backend) -> Result<Role, Refused>;
 
-    /// All rows that a transaction of now sees, as ranges, with the role in that transaction.
+    /// Returns all rows visible to a new transaction, as ranges, with the server's role in that
+    /// transaction.
     ///
     /// # Errors
-    /// The session is gone, or takes no statements.
+    /// The session has ended or does not accept statements.
     #[allow(clippy::type_complexity)]
     fn rows(&self, node: Node, session: Backend) -> Result<(Role, Vec<(Value, Value)>), Refused>;
 
-    /// Inserts a row and commits. Does not end where the session does not answer.
+    /// Inserts a row and commits. Never completes if the session does not respond.
     fn insert(
         &self,
         node: Node,
@@ -94,40 +89,40 @@ pub trait Servers: Clone + Send + Sync + 'static {
         value: Value,
     ) -> impl Future<Output = Result<Commit, Refused>> + Send;
 
-    /// Cancels what a session does.
+    /// Cancels the session's current statement.
     fn cancel(&self, node: Node, session: Backend);
 
     /// Closes a session.
     fn close(&self, node: Node, session: Backend);
 
-    /// Ends when the server has ended the session, by itself or with its processes.
+    /// Completes when the server terminates the session or its processes exit.
     fn ended(&self, node: Node, session: Backend) -> impl Future<Output = ()> + Send;
 }
 
-/// Where clients note what they were told.
+/// Receiver of the clients' observations.
 pub trait Notes: Clone + Send + Sync + 'static {
-    /// Tells the judge.
+    /// Runs a closure on the checker.
     fn judge<R>(&self, tell: impl FnOnce(&mut Judge) -> R) -> R;
 
-    /// Tells a person, where one listens.
+    /// Records a human-readable line, if a report was requested.
     fn tell(&self, node: Option<Node>, row: Option<Value>, text: impl FnOnce() -> String);
 }
 
-/// True time in microseconds.
+/// Returns true time in microseconds.
 fn now() -> u64 {
     exec::now() / 1000
 }
 
-/// What all clients share.
+/// State shared by all clients.
 pub(crate) struct Shared<N> {
     pub(crate) notes: N,
-    /// Servers that have a member: their nodes and machines.
+    /// Node and machine of each member.
     pub(crate) servers: Vec<(Node, MachineId)>,
     pub(crate) workload: Workload,
     stop: AtomicBool,
-    /// Writes that were acknowledged.
+    /// Number of acknowledged writes.
     acknowledged: AtomicU64,
-    /// Writers that are still at work.
+    /// Number of writers still running.
     writing: AtomicU64,
 }
 
@@ -148,7 +143,7 @@ pub struct Clients<N> {
 }
 
 impl<N: Notes> Clients<N> {
-    /// Starts the clients of a workload in a scope of a machine of their own.
+    /// Starts the clients of a workload in a scope on their own machine.
     pub fn start(
         scope: ScopeId,
         workload: &Workload,
@@ -189,22 +184,22 @@ impl<N: Notes> Clients<N> {
         }
     }
 
-    /// Tells writers to begin no further row.
+    /// Tells writers not to start any more writes.
     pub fn stop_writers(&self) {
         self.shared.stop.store(true, Ordering::Relaxed);
     }
 
-    /// How many writers have not come to their end yet.
+    /// Returns the number of writers still running.
     pub fn writing(&self) -> u64 {
         self.shared.writing.load(Ordering::Relaxed)
     }
 
-    /// How many writes were acknowledged so far.
+    /// Returns the number of writes acknowledged so far.
     pub fn acknowledged(&self) -> u64 {
         self.shared.acknowledged.load(Ordering::Relaxed)
     }
 
-    /// Asks every member once for all rows. Runs on the clients' machine.
+    /// Queries every member once for all rows. Runs on the clients' machine.
     pub fn ask_all(&self) -> oneshot::Receiver<Vec<Final>> {
         let shared = self.shared.clone();
         let (answer, answered) = oneshot::channel();
@@ -226,7 +221,7 @@ impl<N: Notes> Clients<N> {
             for ask in asks {
                 finals.extend(ask.await.ok());
             }
-            // Nobody waits any more where the run has ended.
+            // The receiver is gone if the run has ended.
             drop(answer.send(finals));
         }));
         answered

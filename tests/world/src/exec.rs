@@ -1,17 +1,17 @@
-//! The executor: tasks, scopes, machines, and time.
+//! Deterministic executor: tasks, scopes, machines and simulated time.
 //!
-//! Owns [`World`], in which everything of one run happens on one thread, and [`SimRuntime`], the
-//! runtime that production code is generic over. Nothing here reads a real clock or a real source
-//! of randomness: one seed gives one run.
+//! A [`World`] runs everything on one thread. [`SimRuntime`] is the runtime that production code is
+//! generic over. Nothing here reads a real clock or real randomness, so a seed fully determines a
+//! run.
 //!
-//! - A *machine* has clocks and a stream of random numbers. Machine 0 is the world itself, whose
-//!   clocks tell the truth.
-//! - A *scope* is one life of a process: a group of tasks of one machine that can be stopped
-//!   (SIGSTOP) and killed (SIGKILL) together. Nothing runs in a scope that was killed, not even
-//!   the code that shuts things down; values are dropped, as code of that scope, which can start
-//!   nothing any more.
-//! - The next task is drawn from those that can run, so that a seed is an interleaving too.
-//! - A panic of a task is a finding: it is noted, and kills the scope, as a daemon aborts.
+//! - A *machine* has clocks and a random number stream. Machine 0 is the world itself, whose clocks
+//!   show true time.
+//! - A *scope* is one process lifetime: a group of tasks on one machine that can be suspended
+//!   (SIGSTOP) and killed (SIGKILL) together. Nothing runs in a killed scope, not even shutdown
+//!   code. Its values are dropped in the context of that scope, which can no longer start anything.
+//! - The next task is chosen at random among the runnable ones, so a seed also determines the
+//!   interleaving.
+//! - A task panic is recorded as a finding and kills its scope, just as a daemon aborts.
 //!
 //! ```
 //! use std::time::Duration;
@@ -25,8 +25,6 @@
 //! });
 //! assert_eq!(world.block_on(task), Ok(1_000_000_000));
 //! ```
-//!
-//! May import the clock and the domain's types.
 
 mod api;
 mod channel;
@@ -60,12 +58,12 @@ pub use world::World;
 
 pub(crate) use clock::nanos;
 
-/// A machine.
+/// ID of a simulated machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MachineId(u32);
 
 impl MachineId {
-    /// The world itself: its clocks tell the truth.
+    /// The world itself, whose clocks show true time.
     pub const WORLD: Self = Self(0);
 
     const fn index(self) -> usize {
@@ -73,12 +71,12 @@ impl MachineId {
     }
 }
 
-/// One life of a process.
+/// ID of one process lifetime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ScopeId(u32);
 
 impl ScopeId {
-    /// The world's own tasks.
+    /// Scope of the simulation driver's own tasks.
     pub const WORLD: Self = Self(0);
 
     const fn index(self) -> usize {

@@ -1,7 +1,7 @@
-//! The simulated world: what production code runs in when it runs in a simulation.
+//! The deterministic simulated world in which production code runs during a simulation.
 //!
-//! Everything here is deterministic: one seed gives one run, byte for byte. It holds no production
-//! code but the domain, whose types it speaks.
+//! A seed determines a run byte for byte. The only production code that this crate uses is the
+//! domain and the host's clock and watch types.
 
 pub mod check;
 pub mod clients;

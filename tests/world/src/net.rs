@@ -1,11 +1,11 @@
-//! The simulated network: what happens to bytes between two machines.
+//! The simulated network.
 //!
-//! Owns the state of every directed link (delay, loss, duplication, cuts), requests with replies
-//! as production's RPCs are, and ordered streams as TCP's are. Bytes travel in true time. Faults are
-//! set from outside; every link draws from a stream of its own, so that what one carries does not
-//! shift the others. May import the executor.
+//! Models directed links (delay, loss, duplication and cuts), request/reply calls like production's
+//! RPCs, and ordered streams like TCP. Bytes travel in true time. Faults are injected from outside.
+//! Every link has its own random number stream, so traffic on one link does not shift the numbers
+//! of another.
 //!
-//! The state lives in the world of the thread, and ends with it.
+//! The state belongs to the thread's world and is dropped with it.
 
 mod call;
 mod faults;
@@ -27,10 +27,10 @@ pub use stream::{Connection, GIVE_UP, Incoming, Refused, StreamEnd, connect, lis
 /// A port of a machine.
 pub type Port = u16;
 
-/// How soon what was not acknowledged is sent again, at first.
+/// Initial retransmission timeout.
 const RETRY: Duration = Duration::from_millis(200);
 
-/// From where, to where, and at which port of either a service is that this is about.
+/// Source and destination of a packet, and the service port (on either machine) that it belongs to.
 #[derive(Debug, Clone, Copy)]
 struct Way {
     from: MachineId,
@@ -49,7 +49,7 @@ struct State {
     calls: call::Calls,
     listeners: BTreeMap<(MachineId, Port), stream::Listener>,
     streams: stream::Streams,
-    /// Machines that do not answer at all: they are off.
+    /// Machines that are powered off and do not respond.
     off: BTreeMap<MachineId, bool>,
     sent: u64,
     lost: u64,
@@ -68,17 +68,17 @@ impl State {
         })
     }
 
-    /// Whether a machine neither sends nor hears anything.
+    /// Returns whether a machine can neither send nor receive.
     fn is_off(&self, machine: MachineId) -> bool {
         self.off.get(&machine).copied().unwrap_or(false) || exec::is_crashing(machine)
     }
 
-    /// Whether what is on its way now does not arrive.
+    /// Returns whether packets now in flight on this route are dropped.
     fn is_closed(&self, way: Way) -> bool {
         self.is_off(way.to) || self.links.is_cut(way)
     }
 
-    /// After how long one packet arrives; `None` where it is lost.
+    /// Returns the delay of one packet, or `None` if it is lost.
     fn packet(&mut self, way: Way) -> Option<Nanos> {
         self.sent += 1;
         let closed = self.is_off(way.from) || self.is_closed(way);
@@ -87,7 +87,7 @@ impl State {
         delay
     }
 
-    /// After how long each copy of a message arrives; none where it is lost.
+    /// Returns the delay of each delivered copy of a message: none if lost, two if duplicated.
     fn copies(&mut self, way: Way) -> [Option<Nanos>; 2] {
         let first = self.packet(way);
         let twice = first.is_some() && self.links.is_doubled(way);
@@ -100,26 +100,26 @@ fn net() -> Rc<RefCell<State>> {
     exec::local(State::new)
 }
 
-/// The network of a world. The world has it in any case, without faults; this stands for it where
-/// somebody wants to hold it.
+/// Token for a world's network. The network always exists, initially without faults. This type is
+/// for code that wants to hold a handle to it.
 #[derive(Debug, Default)]
 pub struct Network(());
 
 impl Network {
-    /// The network of this thread's world.
+    /// Returns the handle to the network of this thread's world.
     pub fn new() -> Self {
         Self(())
     }
 }
 
-/// After how long a packet that is sent now arrives; `None` where it is lost. For messages whose bytes
-/// nobody needs.
+/// Returns the delay of a packet sent now, or `None` if it is lost. For messages whose payload is
+/// not needed.
 pub fn packet(from: MachineId, to: MachineId, port: Port) -> Option<Nanos> {
     net().borrow_mut().packet(Way { from, to, port })
 }
 
-/// Sends bytes from one machine to another and calls `deliver`, as the world's code, with each copy
-/// that arrives: none, one or two. Copies overtake each other as their delays say.
+/// Sends bytes to another machine and calls `deliver` in the world's scope for each copy that
+/// arrives: zero, one or two. Copies are reordered according to their delays.
 pub fn send(
     from: MachineId,
     to: MachineId,
@@ -141,7 +141,7 @@ pub fn send(
     }
 }
 
-/// A payload for each copy; only a second one is cloned.
+/// Pairs each copy's delay with the payload, cloning it only for a duplicate.
 fn with_each(
     [first, second]: [Option<Nanos>; 2],
     payload: Vec<u8>,

@@ -1,26 +1,18 @@
-//! A model of PostgreSQL 15, as far as high availability depends on it: write-ahead log, timelines,
-//! recovery, streaming, synchronous commit, promotion, rewind, copy, and the ways to die.
+//! A model of PostgreSQL 15, limited to what high availability depends on: WAL, timelines,
+//! recovery, streaming replication, synchronous commit, promotion, rewind, base backups, shutdowns
+//! and crashes.
 //!
-//! Pure: it reads no clock and draws no random number of its own. Time is a parameter, what takes
-//! time is due later ([`server::Server::due`]), and how long it takes is drawn from a stream that
-//! the world has seeded. Servers exchange values ([`stream::Wire`]); who moves them decides what is
-//! late or lost. May import the domain's types.
+//! The model is pure: it reads no clock and has no randomness of its own. Time is a parameter. Work
+//! that takes time becomes due later ([`server::Server::due`]), with durations drawn from a stream
+//! seeded by the world. Servers exchange values ([`stream::Wire`]), and the code that transports
+//! them decides what is delayed or lost.
 //!
-//! ```text
-//!   wal  history  directory  conf        what is on disk
-//!   base  stream                         numbers, what takes how long, what is said
-//!   server  ask                          a server, and what can be asked of it
-//!   startup  checkpoint  session         its processes
-//!   sender  receiver  syncrep
-//!   stop                                 how it ends
-//!   tools                                pg_basebackup, pg_rewind, single-user mode
-//!   view                                 what it shows
-//!   guard                                guard, kernel timer and machine
-//!   harness                              a few servers with a network that takes no time
-//! ```
+//! Submodules model the data directory, each server process, the external tools (`pg_basebackup`,
+//! `pg_rewind` and single-user mode), the status views and the guard. A test harness connects a few
+//! servers with a zero-latency network.
 //!
-//! Each rule of PostgreSQL that the product's safety leans on has a test by its name in
-//! `tests/world/pg`, and a twin that runs on the real one.
+//! Each PostgreSQL behavior that the product's safety relies on has a test named after it, and a
+//! twin test that runs on real PostgreSQL.
 
 pub mod ask;
 pub mod base;

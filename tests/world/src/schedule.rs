@@ -1,10 +1,8 @@
-//! Fault plans: what goes wrong in a run, as data that can be kept, changed and shrunk.
+//! Fault plans: the faults and operator actions of a simulation run, as data that can be saved,
+//! edited and shrunk.
 //!
-//! Owns the vocabulary of faults (`fault`, `who`) and of operators (`operation`), in English too
-//! (`words`), the plan and what it lets one expect (`plan`), its text (`text`), and the generator:
-//! `generate` draws machines and settings, `episode` faults of the families that a seed has,
-//! `scenes` holds sequences of faults that go deep, `failsafe` those that take controllers away. Nothing here runs anything. Imports the
-//! domain's types.
+//! Defines faults, their targets, operator actions, the guarantees that hold under a plan, its text
+//! format, and the seeded generator. Nothing here executes a plan.
 
 mod degraded;
 mod episode;

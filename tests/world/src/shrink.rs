@@ -1,9 +1,8 @@
-//! Makes a failing plan small.
+//! Shrinks a failing plan to a minimal one.
 //!
-//! Owns the search: first fewer faults and operations (Zeller and Hildebrandt, "Simplifying and
-//! isolating failure-inducing input", 2002), then simpler ones and a shorter run. A plan is tried by
-//! running it, so the number of runs is bounded. Nothing is drawn: the same plan shrinks to the same
-//! plan. Imports plans.
+//! First removes faults and operations (Zeller and Hildebrandt, "Simplifying and isolating
+//! failure-inducing input", 2002), then simplifies the rest and shortens the run. Each candidate
+//! costs a full run, so the number of runs is limited. Shrinking is deterministic.
 
 mod ddmin;
 mod simpler;
@@ -11,18 +10,18 @@ mod simpler;
 use crate::schedule::{Fault, Operation, Plan};
 use ddmin::ddmin;
 
-/// What shrinking came to.
+/// Result of shrinking.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Shrunk {
     /// The smallest plan found that fails in the same way.
     pub plan: Plan,
-    /// How many plans were run.
+    /// Number of plans that were run.
     pub runs: u32,
-    /// Whether nothing smaller was left to try; else the runs were used up.
+    /// Whether the search finished. Otherwise it reached the limit of runs.
     pub complete: bool,
 }
 
-/// A fault or an operation: they are left out alike.
+/// A fault or an operation. Both are removed in the same way.
 #[derive(Debug, Clone, PartialEq)]
 enum Item {
     Fault(Fault),
@@ -45,7 +44,7 @@ fn with_items(plan: &Plan, items: &[Item]) -> Plan {
     plan
 }
 
-/// Counts runs, and refuses more than are allowed.
+/// Counts runs and enforces their limit.
 struct Budget<'a> {
     fails: &'a mut dyn FnMut(&Plan) -> bool,
     runs: u32,
@@ -53,18 +52,18 @@ struct Budget<'a> {
 }
 
 impl Budget<'_> {
-    /// Whether a plan fails in the same way; `None` once no run is left.
+    /// Checks whether a plan fails in the same way. Returns `None` once the limit is reached.
     fn fails(&mut self, plan: &Plan) -> Option<bool> {
         if self.runs == self.runs_max {
             return None;
         }
         self.runs += 1;
-        // A plan that makes no sense was not run, so it did not fail.
+        // An invalid plan is not run, and counts as passing.
         Some(plan.problem().is_none() && (self.fails)(plan))
     }
 }
 
-/// Shrinks `plan`, which fails, as long as `fails` says that the smaller one fails in the same way.
+/// Shrinks the failing `plan` for as long as `fails` reports the same failure for the smaller plan.
 pub fn shrink(plan: &Plan, runs_max: u32, mut fails: impl FnMut(&Plan) -> bool) -> Shrunk {
     let mut budget = Budget { fails: &mut fails, runs: 0, runs_max };
     let mut best = plan.clone();
@@ -74,7 +73,7 @@ pub fn shrink(plan: &Plan, runs_max: u32, mut fails: impl FnMut(&Plan) -> bool) 
         let complete = ddmin(&mut kept, |items| budget.fails(&with_items(&best, items)));
         best = with_items(&best, &kept);
         let complete = complete && simpler::simplify(&mut best, |plan| budget.fails(plan));
-        // What is simpler may make more of it superfluous.
+        // A simplification may make more items removable.
         if !complete || best == before {
             break complete;
         }
@@ -91,7 +90,7 @@ mod tests {
         Fault::at(at_ms, Kind::CrashMachine { node: Who::Node(node), torn: true }).lasting(5000)
     }
 
-    /// A plan that is large, with two faults that matter.
+    /// Returns a large plan in which only two faults matter.
     fn large() -> Plan {
         let mut plan = generate(5, Profile::All);
         plan.horizon_ms = 90_000;
@@ -108,7 +107,7 @@ mod tests {
         plan.faults.iter().filter_map(crash).collect()
     }
 
-    /// Fails where node 0 crashes before node 1 does.
+    /// Fails if node 0 crashes before node 1.
     fn toy(plan: &Plan) -> bool {
         let all = crashes(plan);
         all.iter().any(|a| a.0 == 0 && all.iter().any(|b| b.0 == 1 && a.1 < b.1))
@@ -123,7 +122,7 @@ mod tests {
         assert_eq!(small.plan.faults.len(), 2, "{:?}", small.plan.faults);
         assert!(small.plan.operations.is_empty());
         assert!(small.plan.horizon_ms < 60_000);
-        // The same again.
+        // Shrinking is deterministic.
         assert_eq!(shrink(&plan, 2000, toy), small);
     }
 

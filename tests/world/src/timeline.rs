@@ -1,7 +1,7 @@
-//! Tells a run to a person: what went wrong, what the cluster did, and why that breaks a rule.
+//! Human-readable report of a simulation run: the faults, the cluster's reactions, and the rule
+//! that was violated.
 //!
-//! Owns the form of the text, and what is left out where a run has more to tell than a person wants
-//! to read. Imports what was found.
+//! Less important events are omitted from long runs.
 
 mod entry;
 mod text;

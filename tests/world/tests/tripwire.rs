@@ -1,8 +1,9 @@
-//! The tripwire catches what it is for, and lets everything else pass.
+//! Tests that the tripwire catches simulated code that uses real clocks, sleeps or randomness, and
+//! lets other code pass.
 //!
-//! Each leak happens in a process of its own, which is this binary again.
+//! Each leak runs in a child process, which re-executes this binary.
 
-// Here the real clocks are read on purpose.
+// These tests read the real clocks on purpose.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::HashMap;
@@ -28,7 +29,7 @@ fn simulate(leak: fn()) -> World {
     world
 }
 
-/// By name: what is called, and the function of the C library that it has to be caught in.
+/// The leaks: name, the C library function in which it must be caught, and the leaking code.
 const LEAKS: [(&str, &str, fn()); 8] = [
     ("instant", "clock_gettime", || {
         let _ = Instant::now();
@@ -42,7 +43,7 @@ const LEAKS: [(&str, &str, fn()); 8] = [
     }),
     ("libc_getrandom", "getrandom", || {
         let mut bytes = [0_u8; 8];
-        // SAFETY: the buffer is as long as it is said to be.
+        // SAFETY: the length passed is that of the buffer.
         unsafe { libc::getrandom(bytes.as_mut_ptr().cast(), bytes.len(), 0) };
     }),
     ("gettimeofday", "gettimeofday", || {
@@ -95,7 +96,7 @@ fn what_is_not_simulated_may_ask() {
             exec::sleep(Duration::from_secs(3600)).await;
         }
     });
-    // Whoever runs the world measures how long that takes.
+    // The code that drives the simulation may measure real time.
     let mut steps = 0;
     let mut elapsed = Duration::ZERO;
     world.run_until(400 * 3_600_000_000_000, &mut || {
@@ -125,7 +126,7 @@ fn what_is_not_simulated_may_ask() {
     drop(other);
 }
 
-/// The order of a hash map that simulated code made first on its thread.
+/// Returns the iteration order of the first hash map that simulated code creates on a new thread.
 fn order() -> Vec<u32> {
     static ORDER: std::sync::Mutex<Vec<u32>> = std::sync::Mutex::new(Vec::new());
     std::thread::spawn(|| {

@@ -23,15 +23,16 @@ use crate::worker::fixture::{self, Surroundings, surround, unwatched};
 
 type Outcome<T> = std::result::Result<T, Error>;
 
-/// A database whose upkeep, and whose barrier, never end; everything else does at once.
+/// A mock database whose maintenance, barrier and follow calls hang. All other calls return
+/// immediately.
 struct Hangs {
     tree: watch::Sender<Tree>,
     begun: watch::Sender<u32>,
-    /// What was asked for, and what was dropped before it ended.
+    /// Recorded calls and cancellations.
     calls: Mutex<Vec<&'static str>>,
 }
 
-/// Notes that it was dropped.
+/// Records a cancellation when dropped.
 struct Dropped<'a>(&'a Hangs);
 
 impl Drop for Dropped<'_> {
@@ -160,7 +161,7 @@ impl Database for Hangs {
 
 type OneWorker = fixture::OneWorker<Hangs>;
 
-/// Member `a`, with its worker and what moves it.
+/// Member `a` and the handles that drive its worker.
 struct World {
     bench: Bench,
     database: Arc<Hangs>,
@@ -171,7 +172,7 @@ struct World {
 }
 
 impl World {
-    /// `a` is the primary that is open in epoch 2, with a lease of an hour.
+    /// Makes `a` the writable primary of epoch 2, with a one-hour lease.
     fn primary() -> (Self, OneWorker) {
         let bench = Bench::active("a b c", 1);
         let state = bench.state();
@@ -212,7 +213,7 @@ impl World {
         self.shared.wake.notify_one();
     }
 
-    /// The agent hears of what the bench agrees on.
+    /// Delivers the committed state to the agent.
     fn publish(&mut self) {
         self.publish_state(self.bench.state().clone());
     }
@@ -223,7 +224,7 @@ impl World {
         self.known.take(Snapshot { index: self.index, clusters, ..Snapshot::default() });
     }
 
-    /// Takes a step of the worker in which its work hangs, and has `change` happen meanwhile.
+    /// Runs a worker step whose work hangs, and applies `change` meanwhile.
     async fn step_overtaken(&mut self, worker: &mut OneWorker, change: impl FnOnce(&mut Self)) {
         let mut begun = self.database.begun.subscribe();
         let mut pause = None;
@@ -236,7 +237,7 @@ impl World {
         });
         assert!(matches!(pause, Some(crate::worker::Pause::None | crate::worker::Pause::For(_))));
         assert_eq!(self.database.calls(), ["dropped"]);
-        // What runs out of its time is told: this did not.
+        // A timeout is reported as a problem, but an interruption is not.
         assert_eq!(self.shared.lock().problems.get("maintenance"), None);
         assert_eq!(self.shared.lock().problems.get("action"), None);
     }
@@ -285,7 +286,7 @@ async fn upkeep_is_left_when_the_tree_ends() {
         .await;
     world.then(&mut worker, "kill").await;
     assert_eq!(world.shared.lock().process, Process::Down);
-    // Its end, which is handled, overtakes nothing any more.
+    // An exit that was already handled interrupts nothing.
     assert!(worker.unless_ended(async {}).await.is_some());
 }
 
@@ -375,11 +376,11 @@ async fn news_that_ask_for_nothing_else_leave_the_work_alone() {
     let quiet =
         BootRuntime::timeout(Duration::from_millis(50), interrupt.overtaken::<BootRuntime>());
     assert!(quiet.await.is_err());
-    // Who was woken is the worker: it is told again.
+    // The consumed wakeup is forwarded to the worker.
     drop(interrupt);
     let woken = BootRuntime::timeout(Duration::from_secs(60), world.shared.wake.notified());
     assert!(woken.await.is_ok());
-    // It may still be asked to follow under its duty; another epoch overtakes that.
+    // A follow action continues only while its duty is still desired.
     let following = Some(Action::Follow(follow_duty(2)));
     assert!(worker.interrupt(following).is_overtaken(world.shared.clock.now()), "it leads itself");
     worker.doing = None;
@@ -399,10 +400,10 @@ async fn a_server_that_ends_each_time_is_started_again_after_a_pause() {
     let pause = worker.step().await;
     assert!(matches!(pause, crate::worker::Pause::Firmly(_)));
     assert!(world.shared.lock().problems["end"].contains("exit code 1"));
-    // That its tree is gone is the worker's own doing.
+    // The worker removed the process tree itself, so that must not end the backoff.
     let quiet = BootRuntime::timeout(Duration::from_millis(50), worker.wait(pause));
     assert!(quiet.await.is_err());
-    // Another specification may be what it waits for.
+    // A new spec may fix the failure, so it ends the backoff.
     let mut state = world.bench.state().clone();
     state.spec_revision += 1;
     world.publish_state(state);

@@ -1,4 +1,4 @@
-//! What a member makes of a data directory that changes while nothing runs on it.
+//! Tests of a data directory that changes while no server runs on it.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -25,7 +25,7 @@ use crate::worker::fixture::{self, Surroundings, surround, unwatched};
 
 type Outcome<T> = std::result::Result<T, Error>;
 
-/// What lies on the disks of the member.
+/// Simulated contents of the member's disks.
 #[derive(Clone)]
 struct Disk {
     data: Data,
@@ -125,7 +125,7 @@ impl Database for Disks {
 
 type OneWorker = fixture::OneWorker<Disks>;
 
-/// Member `a`, with its worker and its disks.
+/// Member `a` and its simulated disks.
 struct World {
     bench: Bench,
     database: Arc<Disks>,
@@ -139,7 +139,7 @@ struct World {
 impl World {
     fn new(bench: Bench, record: MemberRecord, data: Data) -> (Self, OneWorker) {
         let state = bench.state();
-        // What was not looked at yet may be nothing.
+        // Data that has not been inspected is simulated as an empty directory.
         let there = if data == Data::Unknown { Data::Empty } else { data.clone() };
         let disk = Disk {
             data: there,
@@ -156,7 +156,7 @@ impl World {
             let mut inner = shared.lock();
             (inner.record, inner.data, inner.loaded) = (record, data, true);
         }
-        // Nobody is there to register with.
+        // There is no control plane to register with.
         worker.register_at = shared.clock.now().plus(Duration::from_secs(3600));
         let mut world =
             Self { bench, database, shared, known, index: 0, level: Level::FIRST, _stop: stop };
@@ -164,7 +164,7 @@ impl World {
         (world, worker)
     }
 
-    /// The agent hears of what the bench agrees on, and of the data of removed clusters.
+    /// Delivers the committed state and the system identifiers of removed clusters to the agent.
     fn publish(&mut self, former: &[SystemId]) {
         self.index += 1;
         let clusters = [(cluster(), Arc::new(self.bench.state().clone()))].into();
@@ -187,7 +187,7 @@ impl World {
     }
 }
 
-/// The record of a member that led, and whose data was on a disk that is not there.
+/// Returns the record of a former primary whose data volume is missing.
 fn of(system_id: SystemId) -> MemberRecord {
     let mut record = MemberRecord::new(cluster(), m("a"));
     record.system_id = Some(system_id);
@@ -212,7 +212,7 @@ async fn data_of_a_removed_cluster_is_not_waited_for() {
     worker.step().await;
     assert_eq!((world.data(), world.problem()), (Data::Empty, String::new()));
 
-    // Another member has made the new data meanwhile: what was promised to the old cluster is void.
+    // Another member has initialized the new cluster, so promises to the old one are void.
     let (world, mut worker) = World::new(Bench::active("b a", 1), of(OLD), Data::Unknown);
     worker.step().await;
     assert_eq!((world.data(), world.record().promised), (Data::Empty, Epoch(0)));
@@ -235,7 +235,7 @@ async fn data_that_is_restored_after_its_record_was_removed_counts_for_nothing()
     world.database.lock().record = None;
     worker.look_again(&Desired::Sealed { promise: Epoch(8) }).await;
     assert_eq!((world.data(), world.record().data), (Data::Empty, DataMark::Intact));
-    // The agent is stopped, last night's volume is put there, and the agent is started.
+    // Stop the agent, mount last night's volume, and start the agent.
     let present = Data::Present { system_id: SYSTEM };
     world.database.lock().data = present.clone();
     worker.reattach().await.unwrap();
@@ -305,7 +305,7 @@ async fn released_controllers_hear_that_data_counts_by_the_operators_word() {
         worker.offer_data(world.bench.state(), &sealed_for).await.unwrap();
         assert_eq!(world.record().data == DataMark::Intact, counts, "{level}");
         if world.bench.state().operation.as_ref().is_some_and(|op| wished(op).is_none()) {
-            // Nobody whose data counts has taken it.
+            // No member with trusted data took over during the head start.
             if let Some((_, since)) = &mut world.shared.lock().past.word {
                 *since = BootTime::default();
             }
@@ -325,7 +325,7 @@ async fn data_that_comes_late_is_not_taken_for_what_was_made() {
     worker.step().await;
     assert_eq!(world.data(), restored, "the leader hears of it, and makes none beside it");
 
-    // It comes after the leader has heard that there is none.
+    // The data appears after the leader was told that there is none.
     world.bench.ok(Change::BeginBootstrap { member: m("a") });
     world.publish(&[]);
     worker.step().await;
@@ -334,7 +334,7 @@ async fn data_that_comes_late_is_not_taken_for_what_was_made() {
     world.database.lock().data = Data::Empty;
     worker.step().await;
     assert_eq!(world.database.lock().made, 1, "it was moved away");
-    // That attempt has left nothing, so what comes now is not its own either.
+    // The failed attempt left nothing, so data that appears now is not its own either.
     world.database.lock().data = restored;
     worker.step().await;
     assert_eq!((world.database.lock().made, world.data()), (1, Data::Unknown));
@@ -365,7 +365,7 @@ async fn data_is_not_given_up_for_a_rewind_that_changed_nothing() {
             (record.clone(), false)
         );
     }
-    // The primary changes while pg_rewind runs, and what that has done is not known for a moment.
+    // The primary changes while `pg_rewind` runs, and its effect is briefly unknown.
     world.database.lock().prepared = Ok(None);
     world.database.lock().rewound = Err(Error::NotReady("another primary".to_owned()));
     assert!(worker.rewind(&duty, &spec).await.is_err());
@@ -379,7 +379,7 @@ async fn data_is_not_given_up_for_a_rewind_that_changed_nothing() {
     assert_eq!((kept.data, kept.held, world.data()), (DataMark::Intact, Epoch(7), present));
     assert_eq!(kept.promised, Epoch(8));
 
-    // Where it has begun to write, it is worth nothing.
+    // Once the rewind has started writing, the data is invalid.
     assert!(worker.rewind(&duty, &spec).await.is_err());
     world.database.lock().data = Data::Incomplete;
     worker.look_for_data(&wanted).await;

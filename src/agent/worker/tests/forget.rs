@@ -1,4 +1,4 @@
-//! What was known of a server, of its data or of a cluster says nothing of the next.
+//! Tests that state about one server, data directory or cluster does not carry over to the next.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -30,7 +30,7 @@ use crate::{renew, survey};
 
 type Outcome<T> = std::result::Result<T, Error>;
 
-/// What the server does, and what was done to it.
+/// Configured behavior and recorded state of the mock.
 struct State {
     sealed: Outcome<Position>,
     disk: &'static str,
@@ -39,7 +39,7 @@ struct State {
     life: u8,
 }
 
-/// A server that does at once what it is told.
+/// A mock database that completes every call immediately.
 struct Server(Mutex<State>, watch::Sender<Tree>);
 
 impl Server {
@@ -122,7 +122,7 @@ fn roomy() -> Survey {
     Survey { disks, data_path: "/main".to_owned(), ..Survey::default() }
 }
 
-/// Member `a`, beside the primary `b` of epoch 2.
+/// Member `a` in a cluster whose primary is `b`, in epoch 2.
 struct World {
     bench: Bench,
     database: Arc<Server>,
@@ -157,7 +157,7 @@ impl World {
         (Self { bench, database, shared, _stop: stop }, worker)
     }
 
-    /// With the server sealed, or not yet.
+    /// Starts the server in sealed mode, without completing the seal.
     async fn started() -> (Self, OneWorker) {
         let (world, mut worker) = Self::new();
         world.start(&mut worker).await;
@@ -167,11 +167,11 @@ impl World {
     async fn start(&self, worker: &mut OneWorker) {
         let mode = StartMode::Sealed { promise: Epoch(2) };
         worker.start(mode, Epoch(2), self.bench.state()).await.unwrap();
-        // Nothing else is under way that it could be left for.
+        // No current action, so nothing interrupts the work.
         worker.doing = None;
     }
 
-    /// The server ends by itself, and the worker finds nothing left of it.
+    /// Simulates an unexpected exit and lets the worker confirm that the process tree is gone.
     async fn end(&self, worker: &mut OneWorker) {
         self.database.end();
         worker.step().await;
@@ -209,7 +209,7 @@ async fn a_server_has_its_own_time_to_be_sealed() {
     world.database.lock().sealed = Err(Error::Failed("a test".to_owned()));
     let state = world.bench.state();
     assert!(worker.seal(Epoch(2), state).await.is_err());
-    // Long ago.
+    // Pretend that the seal started long ago.
     worker.running.sealing.as_mut().unwrap().since = BootTime::default();
     world.end(&mut worker).await;
     world.start(&mut worker).await;
@@ -244,7 +244,7 @@ async fn a_volume_is_known_that_was_mounted_between_two_starts() {
     world.database.lock().disk = "new";
     world.start(&mut worker).await;
     worker.keep_record(world.bench.state()).await;
-    // Else an empty mount point would be taken for the place of data that was removed.
+    // Otherwise an empty mount point would look like the volume of deleted data.
     assert_eq!(world.shared.lock().record.place, Some(place("new")));
 }
 
@@ -288,7 +288,7 @@ async fn a_primary_whose_data_is_not_trusted_claims_no_lease() {
     assert_eq!(world.shared.lock().record.ended, Epoch(3));
 }
 
-/// What the member was before its cluster was removed, and its data.
+/// Gives the member the record and the empty data directory left by a removed cluster.
 fn remove_cluster(world: &World) {
     let inner = &mut *world.shared.lock();
     inner.record.system_id = Some(SystemId(9));
@@ -352,7 +352,7 @@ async fn data_is_taken_over_again_in_another_life_of_the_cluster() {
             base: Epoch(1),
         });
         worker.adopt(SYSTEM, Epoch(1), &state).await;
-        // It fails, since the member is not configured for it.
+        // Adoption fails because the member is not configured for it.
         let busy = world.shared.lock().busy.clone();
         assert_eq!(matches!(busy, Some(Condition::BootstrapFailed { .. })), tried, "{busy:?}");
     }
@@ -365,7 +365,7 @@ async fn data_that_was_in_the_way_is_not_told_of_once_it_is_gone() {
     worker.step().await;
     let is_told = |text: &String| text.contains("move it away");
     assert!(world.shared.lock().problems.values().any(is_told));
-    // The cluster's own is there now.
+    // The cluster's own data is present now.
     worker.step().await;
     let inner = world.shared.lock();
     assert!(!inner.problems.values().any(is_told) && inner.process != Process::Down);

@@ -1,7 +1,8 @@
-//! Watches the running server of a member of a standby cluster: reports its state, keeps its configuration current, and
-//! returns when it has to stop or restart.
+//! Monitors the running server of a standby cluster member: reports its state, keeps its
+//! configuration current, and returns when it must stop or restart.
 //!
-//! The server, the control plane and the repository each have their own loop, so a slow one does not delay the others.
+//! The server, the control plane and the repository are each polled in their own loop, so a slow
+//! one does not delay the others.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,10 +32,11 @@ use crate::log::{IDLE_UPLOAD_INTERVAL, now, timelines};
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// After another member's promotion, replay that does not advance for this long is complete.
 const END_OF_WAL: Duration = Duration::from_secs(4);
-/// Bounds of the time between two searches for a gap in the WAL, which list all of it.
+/// Bounds of the interval between searches for a WAL gap. Each search lists all archived WAL.
 const GAP_INTERVAL_MIN: Duration = Duration::from_secs(60);
 const GAP_INTERVAL_MAX: Duration = Duration::from_secs(3600);
-/// How long after the next poll a failed download is still reported: the poll retries for 30 s.
+/// Time after the next poll for which a failed download is still reported. The poll retries for 30
+/// s.
 const ERROR_GRACE: Duration = Duration::from_secs(45);
 
 /// The two sources of the configuration that the server runs with.
@@ -64,16 +66,16 @@ struct Shared {
     stream_problem: Option<String>,
 }
 
-/// One run of the server.
+/// Monitors one run of the server.
 pub(super) struct Watch<'a> {
     pub(super) follower: &'a Follower,
     pub(super) course: &'a Course,
     pub(super) server: &'a HotStandby<'a>,
     pub(super) watched: &'a Watched,
     pub(super) sources: &'a Sources,
-    /// Where replay began.
+    /// LSN at which replay started.
     pub(super) start: Lsn,
-    /// Set once the server has answered.
+    /// Set once the server has responded to a query.
     pub(super) answered: &'a AtomicBool,
 }
 
@@ -169,7 +171,7 @@ impl Watch<'_> {
             }
 
             let mut coverage = self.course.coverage(&leader);
-            // One missed answer does not take the member out of a load balancer.
+            // One failed sample does not take the member out of a load balancer.
             if let Some((sample, _)) = last.filter(|(_, at)| at.elapsed() < 2 * REQUEST_TIMEOUT) {
                 let settle = 2 * follower.archive_interval + SAMPLE_INTERVAL;
                 let is_exhausted = fetch_error.is_none() && progress.is_exhausted_for(settle, at);
@@ -216,7 +218,7 @@ impl Watch<'_> {
             };
             if let Some(stream) = stream.as_mut().filter(|_| self.answered.load(Ordering::Relaxed))
             {
-                // A data center that was given up as lost may still be writing.
+                // A data center that was declared lost may still be writing.
                 let wanted = !leader.is_empty() && leader != follower.member.control_plane;
                 stream.keep(&mut session, wanted, streaming).await;
                 lock(shared).stream_problem = stream.problem();
@@ -270,7 +272,7 @@ impl Watch<'_> {
     }
 }
 
-/// What the repository had when the server was started.
+/// The end of the archived WAL when the server was started.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct KnownEnd {
     pub(super) lsn: Lsn,
@@ -294,7 +296,8 @@ fn lag(
         false => sample.committed.unwrap_or(end.backup_time),
     };
     let age = Duration::from_millis(now.0.saturating_sub(as_of.0));
-    // An idle primary still uploads now and then. A longer silence means that it is down or cannot upload.
+    // An idle primary still uploads occasionally. A longer gap means that it is down or cannot
+    // upload.
     let is_idle =
         is_demoted || age < IDLE_UPLOAD_INTERVAL + WAL_INTERVAL_MAX + Duration::from_secs(60);
     match sample.source_end {

@@ -1,4 +1,5 @@
-//! Members that share directories as repositories, without PostgreSQL.
+//! Tests of repository identity, ownership and key rotation. The members share directory
+//! repositories and run no PostgreSQL.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -67,7 +68,7 @@ impl World {
         fs::rename(self.path("disk"), self.repository(index)).unwrap();
     }
 
-    /// As a new process has them.
+    /// Opens the repositories as a new process would.
     fn sites(&self) -> Sites {
         let address = |index| self.repository(index).display().to_string();
         let place = |index| crate::Place { address: address(index), ..Default::default() };
@@ -124,7 +125,7 @@ impl World {
         Place::read(&self.sites().below("main/7"), printed, &secrets).await
     }
 
-    /// Whether this secret alone opens an object.
+    /// Checks whether this secret alone decrypts an object.
     async fn opens(&self, secret: &str, name: &str) -> bool {
         match self.reader(None, Some(secret)).await {
             Ok(place) => can_read(&place, name).await,
@@ -197,7 +198,8 @@ async fn an_empty_mount_point_is_never_a_new_repository() {
     assert_wrong(Place::read_for(&a.member, SYSTEM, &world.sites()).await);
     write(&running, "wal/2").await.unwrap_err();
 
-    // A new member has only what its copy of PGDATA says, and an upgraded one only its note.
+    // A new member has only the file in its copy of PGDATA, and an upgraded one only its status
+    // file.
     let (joined, upgraded) = (world.node("b"), world.node("c"));
     fs::copy(a.member.data.join(PGDATA_FILE), joined.member.data.join(PGDATA_FILE)).unwrap();
     fs::write(&upgraded.member.note, r#"{"log_until": [2, "0/3000000"]}"#).unwrap();
@@ -293,12 +295,12 @@ async fn the_old_secret_opens_nothing_written_after_the_change() {
 
         a.set_secrets(&["s2"], Some("s1"));
         assert!(first.poll().await.unwrap());
-        // This node has not heard yet that the change is complete.
+        // This node has not learned yet that the change is complete.
         assert!(second.poll().await.unwrap());
         write(&second, "wal/after").await.unwrap();
         b.set_secrets(&["s2"], Some("s1"));
         assert!(!second.poll().await.unwrap(), "one new key for all");
-        // Somebody puts the old secret back on one node.
+        // An operator puts the old secret back on one node.
         b.set_secrets(&["s1", "s2"], Some("s1"));
         assert!(!second.poll().await.unwrap());
         assert!(wrappings(&world.repository(0), "s1").is_empty());
@@ -449,7 +451,8 @@ async fn forged_control_objects_are_refused_with_or_without_a_signature() {
     assert_wrong(world.try_open(&world.node("new")).await);
     reader.sites.owner().await.unwrap_err();
 
-    // A real promotion deposes, and its `id` cannot be replayed after the way back.
+    // A real promotion deposes the owner, and its `id` cannot be replayed after ownership has
+    // returned.
     fs::write(world.object("id"), &unsigned).unwrap();
     reader.sites.take_over(owner("south"), 3).await.unwrap();
     assert!(matches!(watch.poll().await, Err(Error::Deposed { .. })));

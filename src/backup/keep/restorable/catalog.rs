@@ -1,4 +1,5 @@
-//! Everything that can be restored, on all timelines, and the choice for one target.
+//! The backup catalog: the restorable ranges of all timelines, and the restore plan for a recovery
+//! target.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,34 +17,32 @@ use crate::{Error, retention};
 /// reading it fail.
 #[derive(Debug)]
 pub struct Catalog {
-    /// The base backups.
     pub backups: Backups,
     /// The timelines that have WAL in the repositories.
     pub timelines: BTreeMap<Timeline, TimelineInfo>,
     /// The test restores and the last repository check.
     pub verification: Verification,
-    /// Why WAL objects cannot be read, for those that were tried.
+    /// Error messages for the WAL objects that were found unreadable.
     pub damaged_wal: Vec<String>,
     /// The timeline that the operator named.
     requested: Option<Timeline>,
     /// Backups that need an object that no repository has intact.
     broken: BTreeSet<String>,
-    /// Backups that serve only if no other does.
+    /// Backups that are used only if no other one reaches the target.
     doubted: BTreeSet<String>,
-    /// The furthest WAL position that is known to have existed.
+    /// The highest LSN that is known to have existed.
     expected: Option<Mark>,
 }
 
 /// A range of time that can be restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RestorableRange {
-    /// Its times and positions.
+    /// The range's times and LSNs.
     pub window: Window,
-    /// What follows it.
     pub end: RangeEnd,
 }
 
-/// What follows a restorable range.
+/// The reason why a restorable range ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RangeEnd {
@@ -55,7 +54,7 @@ pub enum RangeEnd {
     Fork,
 }
 
-/// How to reach a target.
+/// The base backup and WAL with which a restore reaches its target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RestorePlan {
     /// The base backup to start from.
@@ -85,7 +84,6 @@ pub enum Unreachable {
          restores {ranges}"
     )]
     OtherTimeline {
-        /// The target.
         target: String,
         /// The timeline that the restore would follow.
         followed: Timeline,
@@ -94,17 +92,16 @@ pub enum Unreachable {
         /// The ranges of that timeline.
         ranges: String,
     },
-    /// Two timelines have different WAL at this position.
+    /// Two timelines have different WAL at this LSN.
     #[error(
         "{target} exists on timeline {followed} and on abandoned timeline {timeline}: add --timeline {timeline} or \
          --timeline {followed}"
     )]
     Ambiguous {
-        /// The target.
         target: String,
         /// The newest timeline.
         followed: Timeline,
-        /// The abandoned one.
+        /// The abandoned timeline.
         timeline: Timeline,
     },
     /// The time is on an abandoned timeline that cannot be restored that far.
@@ -114,7 +111,6 @@ pub enum Unreachable {
          For the ranges that --timeline can restore, run `hactl backup timelines`"
     )]
     ExpiredTime {
-        /// The target.
         target: String,
         /// The timeline that the restore would follow.
         followed: Timeline,
@@ -128,13 +124,12 @@ pub enum Unreachable {
          that LSN of timeline {followed}, add --timeline {followed}"
     )]
     ExpiredLsn {
-        /// The target.
         target: String,
         /// The newest timeline.
         followed: Timeline,
-        /// The abandoned one.
+        /// The abandoned timeline.
         timeline: Timeline,
-        /// The ranges of the abandoned one.
+        /// The ranges of the abandoned timeline.
         ranges: String,
     },
     /// No range contains the target.
@@ -271,7 +266,7 @@ impl Catalog {
         self.expected = self.expected.max(Some(mark));
     }
 
-    /// The position up to which WAL existed, if the repositories end before it.
+    /// The LSN up to which WAL existed, if the repositories end before it.
     pub fn missing_tail(&self) -> Option<Mark> {
         self.expected.filter(|expected| Some(*expected) > self.wal_end())
     }
@@ -344,7 +339,7 @@ impl Catalog {
         self.followed().map_or_else(Vec::new, |timeline| self.ranges_of(timeline))
     }
 
-    /// The same for people: "from A to B, and from C to D", or "nothing".
+    /// Formats the ranges for messages: "from A to B, and from C to D", or "nothing".
     pub fn ranges_text(&self) -> String {
         text(&self.ranges())
     }
@@ -397,7 +392,8 @@ impl Catalog {
         matches!(target, Target::Time(at) if self.skips(reach).iter().any(|s| s.period.contains(at)))
     }
 
-    /// An abandoned timeline that had other WAL at `lsn` than `followed`, whether or not it is left.
+    /// Finds an abandoned timeline that had other WAL at `lsn` than `followed`, even if that WAL
+    /// has expired.
     fn abandoned_timeline_at(&self, lsn: Lsn, followed: Timeline) -> Option<Timeline> {
         let own = &self.timelines[&followed].history;
         self.timelines.iter().rev().find_map(|(&timeline, info)| {
@@ -408,7 +404,7 @@ impl Catalog {
         })
     }
 
-    /// The timeline other than `followed` that a time or a position belongs to.
+    /// Finds the timeline other than `followed` that a time or an LSN belongs to.
     fn other_timeline(&self, target: &Target, followed: Timeline) -> Option<Timeline> {
         let own = &self.timelines[&followed];
         let mut others = self.timelines.values().rev().filter(|t| t.history.timeline != followed);
@@ -526,8 +522,8 @@ impl Catalog {
         }
     }
 
-    /// What to do after the files of a plan's backup could not be restored because `object` is
-    /// damaged or missing: a backup that does not need it, or the ranges that are left.
+    /// Builds the hint for a restore that failed because `object` is damaged or missing. It names a
+    /// backup that does not need the object, or the ranges that are left.
     pub async fn advice_without(
         &self,
         place: &Place,
@@ -555,7 +551,8 @@ impl Catalog {
         }
     }
 
-    /// Why a replay failed that ended at `damage`, with what can still be restored.
+    /// Builds the error message for a replay that ended at `damage`, with the ranges that can still
+    /// be restored.
     pub async fn refusal_after(
         &self,
         place: &Place,

@@ -17,14 +17,14 @@ use crate::log::{self, Reach, Search};
 use crate::restore::{WallMicros, Window};
 use crate::{Error, Seal, Sites};
 
-/// What the repositories hold of one timeline.
+/// The history and archived WAL of one timeline.
 #[derive(Debug, Clone)]
 pub struct TimelineInfo {
-    /// Its ancestors.
+    /// The timeline's ancestors.
     pub history: History,
-    /// The contiguous WAL ranges that lead to it, newest first.
+    /// The contiguous WAL ranges that lead to the timeline, newest first.
     pub reaches: Vec<Reach>,
-    /// When it was promoted; `None` for the first timeline, or if that WAL has expired.
+    /// Time of the promotion; `None` for the first timeline, or if that WAL has expired.
     pub began: Option<WallMicros>,
     /// The period before `began` in which the cluster committed on other timelines.
     pub(super) skipped: Option<Range<WallMicros>>,
@@ -75,7 +75,7 @@ impl TimelineInfo {
     }
 }
 
-/// A period that a lineage skips, and the position at which it does.
+/// A period that a lineage skips, and the LSN of the fork that skips it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Skip {
     pub(super) fork: Lsn,

@@ -12,14 +12,14 @@ use crate::log::{history, pieces, timelines};
 use crate::restore::WallMicros;
 use crate::{Error, Seal, Sites};
 
-/// WAL is decoded in chunks of at least this size, where that much is there.
+/// WAL is decoded in batches of at least this size, if that much is archived.
 const CHUNK_BYTES: usize = 8 * PAGE_BYTES;
 
 /// The result of searching a timeline's WAL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Search<T> {
     Found(T),
-    /// The WAL ends without it.
+    /// The WAL ends without a match.
     Absent,
     /// A gap or a damaged object comes first.
     Unknown,
@@ -80,7 +80,7 @@ async fn has_later_folder(sites: &Sites, timeline: Timeline, lsn: Lsn) -> Result
     Ok(false)
 }
 
-/// The time of the first commit or promotion at or after a position of a timeline.
+/// The time of the first commit or promotion at or after an LSN of a timeline.
 pub(crate) async fn first_time(
     sites: &Sites,
     seal: &Seal,
@@ -144,7 +144,7 @@ async fn last_commit(
     Ok((latest > 0).then_some(WallMicros(latest)))
 }
 
-/// When the last readable object that ends at or before a position was uploaded.
+/// The upload time of the last readable object that ends at or before an LSN.
 async fn upload_time_before(
     sites: &Sites,
     seal: &Seal,

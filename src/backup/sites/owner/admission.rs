@@ -23,9 +23,9 @@ use crate::sites::site::Site;
 use crate::sites::trouble::{Cause, Trouble};
 use crate::{Error, Keys, Sites};
 
-/// How long a check holds.
+/// Time for which the result of a check stays valid.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a directory may take to yield its fingerprint. After that the full check reports the failure.
+/// Timeout for reading a directory's fingerprint. After it, the full check reports the failure.
 const FINGERPRINT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The content of `id` and the names under `key/`, read directly from a directory. Empty for a bucket.
@@ -50,7 +50,7 @@ impl Fingerprint {
 struct Pass {
     at: Instant,
     key_count: usize,
-    /// As it was before the check.
+    /// The fingerprint from before the check.
     fingerprint: Option<Fingerprint>,
 }
 
@@ -65,7 +65,7 @@ pub(super) struct Admissions {
     locations: BTreeMap<String, String>,
     /// An operator has accepted a new repository since this claim was made.
     is_replaced: bool,
-    /// A check has found another owner, and nobody has acted on it yet.
+    /// A check has found another owner, and that has not been handled yet.
     has_met_other_owner: bool,
     /// When each object under `key/` was verified, by location and name.
     pub verified: BTreeMap<(String, String), Instant>,
@@ -79,7 +79,8 @@ impl Admissions {
     }
 }
 
-/// Tells configured repositories apart: two stores can have a bucket of the same name.
+/// The location that identifies a configured repository. It includes the endpoint, since two stores
+/// can have a bucket of the same name.
 pub(super) fn location(site: &Site) -> String {
     let address = site.address().trim_end_matches('/');
     match &site.place().endpoint {
@@ -197,7 +198,7 @@ impl Claim {
             id.ok_or_else(|| Trouble::new(Cause::Soon, "it does not keep what is written"))?;
         let turn = self.turn.load(Ordering::Relaxed);
         if id.owner != *owner && id.turn < turn && !without(Mutant::AbsentSiteNotTold) {
-            // It was unreachable when the owner changed.
+            // The repository was unreachable when the owner changed.
             id = Id { owner: owner.clone(), turn, ..id };
             site.replace(&name, &id.text(keys)).await?;
         }
@@ -212,7 +213,7 @@ impl Claim {
         self.pass(site, &id, Pass { at: Instant::now(), key_count, fingerprint })
     }
 
-    /// `None` for a directory whose `id` cannot be read.
+    /// Reads a repository's fingerprint; `None` for a directory whose `id` cannot be read.
     async fn fingerprint(&self, site: &Site) -> Option<Fingerprint> {
         let Some(path) = directory(site) else { return Some(Fingerprint::default()) };
         let prefix = path.join(&self.base);
@@ -247,8 +248,8 @@ impl Claim {
         self.load_keys(site).await.map(drop)
     }
 
-    /// The error for a reader if a location is empty or holds another repository than the known one. A lost or damaged `id`
-    /// alone must not keep anybody from restoring.
+    /// The error for a reader if a location is empty or holds another repository than the known
+    /// one. A lost or damaged `id` alone must not prevent a restore.
     async fn wrong_location(&self, site: &Site) -> Option<Error> {
         let known = self.admissions().known.get(&location(site))?.id.clone();
         let text = site.get(&self.full(NAME), None).await.ok()?;
@@ -327,7 +328,7 @@ impl Sites {
         self.claim.as_ref().is_some_and(|claim| std::mem::take(&mut claim.admissions().is_replaced))
     }
 
-    /// Makes the next check of every repository a real one.
+    /// Discards the cached check results.
     pub(crate) fn expire_checks(&self) {
         if let Some(claim) = &self.claim {
             claim.admissions().passed.clear();

@@ -101,7 +101,8 @@ impl Claim {
 }
 
 impl Sites {
-    /// Adds to `keys` what its secrets unwrap in the repositories that answer. If that is nothing, all have to answer.
+    /// Adds to `keys` what its secrets unwrap in the reachable repositories. If that is nothing,
+    /// all must respond.
     pub(crate) async fn load_keys(&self, keys: &Keys) -> Result<(), Error> {
         let claim = &Claim::new(None, &self.base, Some(keys.clone()), Identities::new());
         let load = |at: usize| async move {

@@ -118,8 +118,9 @@ impl Sites {
         self.sites.iter().filter_map(warning).collect()
     }
 
-    /// Removes temporary files of killed writes, and empty folders, from directory repositories once they are a day
-    /// old. Returns their number. Whatever cannot be removed stays until the next call.
+    /// Removes temporary files of killed writes, and empty folders, from directory repositories
+    /// once they are a day old. Returns their number. Entries that cannot be removed stay until the
+    /// next call.
     pub async fn sweep(&self) -> usize {
         join_all(self.sites.iter().map(|site| site.sweep(&self.base))).await.into_iter().sum()
     }

@@ -43,7 +43,7 @@ impl From<ResponseError> for HttpError {
     }
 }
 
-/// How to reach one server.
+/// TLS and proxy settings of an HTTP client.
 #[derive(Clone, Default)]
 pub(super) struct ClientSettings {
     /// CA certificates that are trusted in addition to the system's.

@@ -40,7 +40,7 @@ fn profiles(text: &str) -> Vec<Profile<'_>> {
 }
 
 impl StaticCredentials {
-    /// From the settings and the content of their `secret_file`.
+    /// Builds the credentials from the settings and the content of their `secret_file`.
     pub fn new(place: &Place, file: Option<&str>) -> Result<Self, OpenError> {
         let account = place.account.clone();
         let Some(text) = file else {

@@ -54,7 +54,7 @@ enum Method {
     Instance,
 }
 
-/// Where temporary credentials come from.
+/// The source of temporary credentials.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Source {
     method: Method,

@@ -1,4 +1,5 @@
-//! What happens between two transactions: inspection, release, and the choice between primary and standby.
+//! Handling of transaction boundaries: session inspection, connection release, and routing between
+//! primary and standby.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -29,12 +30,12 @@ use crate::settings::Consistency;
 
 /// The proxy's own statements are canceled after this time, and the connection counts as lost after twice as long.
 const INTERNAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The longest pause of a client that its connection is kept through while others wait.
+/// Longest client pause through which it keeps its connection while others wait.
 const LINGER_MAX: Duration = Duration::from_millis(20);
 /// How long a connection is kept after an INSERT, where clients are known to follow it with `lastval`.
 const LASTVAL_LINGER: Duration = Duration::from_millis(50);
 
-/// Where the proxy's own statements run.
+/// Identifies the backend on which the proxy's own statements run.
 struct Backend {
     address: std::sync::Arc<str>,
     key: Option<Key>,
@@ -98,13 +99,14 @@ impl Attachment<'_> {
         batch.execute(&mut self.server.backend.internal, Internal::Rollback, "ROLLBACK", &[]);
         self.exchange.status = IDLE;
         match self.run_internal(batch).await {
-            // It has been rolled back after the error.
+            // The transaction was rolled back after the error.
             Err(Error::Statement(_)) => Ok(()),
             result => result,
         }
     }
 
-    /// Asks the backend what the session holds. If that fails the session is pinned: unknown is not absent.
+    /// Queries the backend for the session state. If that fails, the state is unknown and the
+    /// session is pinned.
     pub(super) async fn inspect(&mut self, is_final: bool) -> Result<(), Error> {
         let (client, started) = (&mut *self.client, Instant::now());
         let observed = self.exchange.observed;
@@ -216,7 +218,7 @@ impl Attachment<'_> {
         Ok(())
     }
 
-    /// Gives the connection up, if the session can do without it.
+    /// Releases the connection unless the session needs it.
     pub(super) async fn release(&mut self) -> Result<(), End> {
         self.lingers_until = None;
         self.update_mobility().await?;
@@ -254,7 +256,7 @@ impl Attachment<'_> {
         self.arm(now + pause);
     }
 
-    /// Lets the allocator ask for the connection.
+    /// Marks the connection as idle, so that the allocator may reclaim it.
     pub(super) fn offer(&mut self) {
         let slot = &self.server.slot;
         if !slot.status.change(Usage::Active, Usage::Idle) {
@@ -300,7 +302,7 @@ impl Attachment<'_> {
             Route::Standby(unchecked) => {
                 let lagging = self.client.lagging_standbys(port).await;
                 let (now, here) = (port.place.now(), &*self.server.slot.pool.address);
-                // A standby that the client is on already is as good as any other.
+                // Prefer the standby that the client is already on.
                 let load = |address: &str| usize::from(address != here);
                 let best = lagging
                     .and_then(|lagging| now.cluster.reader(&port.place.settings, load, &lagging));
@@ -318,7 +320,7 @@ impl Attachment<'_> {
         self.move_away().await
     }
 
-    /// On a standby, lets the next batch pass if the catalogs allow it.
+    /// On a standby, admits the next batch if the catalog check of its names passes.
     pub(super) async fn check_names(&mut self) -> Result<(), End> {
         let in_transaction = self.phase == Phase::InTransaction;
         let unchecked = match self.client.route(self.port, in_transaction) {
@@ -376,7 +378,8 @@ impl Attachment<'_> {
         self.stay_pinned().await
     }
 
-    /// Lets the next batch of a pinned session pass. A standby first has to replay what its user has seen.
+    /// Admits the next batch of a pinned session. A standby must first replay the WAL that the
+    /// session's user has seen.
     async fn stay_pinned(&mut self) -> Result<(), End> {
         let (place, wait) = (&self.port.place, self.port.wait);
         let may_lag =

@@ -1,4 +1,5 @@
-//! The server connection is lost, or cannot take the client's state.
+//! Recovery when a pooled server connection is lost or the client's session state cannot be
+//! restored on it.
 
 use std::time::Duration;
 
@@ -21,9 +22,10 @@ use crate::pool::parameters::APPLICATION_NAME;
 use crate::pool::session_state::Mobility;
 use crate::sessions::lock;
 
-/// After this many connections in a row could not take a client's state, its statement fails.
+/// Number of consecutive connections on which restoring the session state may fail before the
+/// client's statement fails.
 const RESET_ATTEMPTS: u8 = 3;
-/// How long it may take until the proxy learns why a server shuts down.
+/// How long to wait for a routing change that explains a server shutdown.
 const NEWS_TIMEOUT: Duration = Duration::from_millis(1500);
 
 const ADMIN_SHUTDOWN: &str = "57P01";
@@ -64,7 +66,8 @@ impl Attachment<'_> {
         }
     }
 
-    /// Runs a reset on its own, where the client's batch could not be repeated if it failed.
+    /// Runs a reset in its own round trip. Used when the client's batch could not be retried after
+    /// a failed reset.
     pub(super) async fn reset_now(&mut self, handoff: Batch) -> Result<(), End> {
         match self.run_internal(handoff).await {
             Ok(()) => Ok(()),
@@ -91,7 +94,8 @@ impl Attachment<'_> {
         true
     }
 
-    /// Tries another connection. If none can take the state, the statement fails and the session goes on.
+    /// Tries another connection. If the state cannot be restored on any, the statement fails and
+    /// the session continues.
     fn on_reset_failure(&mut self, error: Vec<u8>) -> End {
         let client = &mut *self.client;
         if self.is_canceled && sqlstate(&error) == QUERY_CANCELED {
@@ -120,7 +124,8 @@ impl Attachment<'_> {
             session.custom_settings.clear();
             return End::Discard;
         }
-        // To run it without its role or settings could show it another tenant's rows.
+        // Running the statement without the session's role or settings could expose another
+        // tenant's rows.
         let refusal = Refusal {
             code: "55000",
             message: format!("could not restore the session's state: {}", Failure::Words(error)),
@@ -132,7 +137,7 @@ impl Attachment<'_> {
         }
     }
 
-    /// Whether the session may have state that the proxy cannot give it again.
+    /// Whether the session may have state that the proxy cannot restore.
     fn has_unknown_state(&self) -> bool {
         let session = &self.client.session;
         // A trigger may have changed a custom setting. Its previous value must not come back.
@@ -159,7 +164,8 @@ impl Attachment<'_> {
         }
     }
 
-    /// The connection has broken, its server has sent the fatal `error`, or its epoch is over.
+    /// Handles a broken connection, a fatal `error` from the server, or the end of the server's
+    /// epoch.
     pub(super) async fn on_server_lost(&mut self, error: Vec<u8>) -> End {
         self.is_broken = true;
         let (may_commit, is_primary) = (self.may_commit(), self.server.epoch.is_some());
@@ -182,8 +188,8 @@ impl Attachment<'_> {
         if !matches!(sqlstate(&error), "" | ADMIN_SHUTDOWN | CRASH_SHUTDOWN) {
             return End::Session(Failure::Words(error));
         }
-        // A fatal error follows the replies to all that has run. A read that has crashed its server could crash the
-        // next one too.
+        // A fatal error comes after the replies to everything that has run. A read that crashed its
+        // server could crash the next one too.
         let has_not_run =
             !self.exchange.has_executed || (!error.is_empty() && self.exchange.resetting > 0);
         if (has_not_run || (!is_primary && !error.is_empty())) && self.rewind() {

@@ -31,7 +31,7 @@ thread_local! {
     static OUTPUT: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
-/// What interrupts forwarding.
+/// An event that interrupts forwarding.
 pub(super) enum Event {
     Orders(u8),
     Timer,
@@ -68,14 +68,14 @@ impl Attachment<'_> {
         .await
     }
 
-    /// Does all that can be done without waiting.
+    /// Makes as much progress as possible without blocking.
     fn poll(
         &mut self,
         cx: &mut Context<'_>,
         buffer: &mut [u8],
         out: &mut Vec<u8>,
     ) -> Result<(), Event> {
-        // A batch that has been cleared is sent first, because a reset may be waiting for it.
+        // An admitted batch is sent first, because a pipelined reset may be waiting for it.
         if self.phase == Phase::Cleared {
             self.send(cx, out)?;
         }
@@ -128,7 +128,7 @@ impl Attachment<'_> {
         self.arm(deadline);
     }
 
-    /// Everything that the client has sent is answered.
+    /// Completes a batch once all of the client's requests are answered.
     fn finish_batch(&mut self) -> Result<(), Event> {
         if self.exchange.status != IDLE {
             self.phase = Phase::InTransaction;
@@ -220,7 +220,7 @@ impl Attachment<'_> {
             client.session.statements.commit();
             (client.reset_failures, client.connector.needs_unused) = (0, false);
         }
-        // Before the client knows of it, and reads through another session.
+        // Update the watermark before the client sees the reply and reads through another session.
         match (&client.sight, self.server.epoch) {
             (Some(sight), Some(_)) => lock(sight).was_at_primary(),
             (Some(sight), None) => lock(sight).was_at_standby(&self.server.slot.pool.address),
@@ -249,7 +249,7 @@ impl Attachment<'_> {
             return Poll::Pending;
         }
         if has_backlog {
-            // That may have completed the batch.
+            // The flush may have completed the batch.
             return Poll::Ready(Ok(()));
         }
         if !std::mem::take(&mut self.has_input) {
@@ -362,8 +362,8 @@ impl Attachment<'_> {
         Ok(())
     }
 
-    /// Tells the client that its transaction is lost when it continues with it. Returns whether its next batch is
-    /// for the server instead.
+    /// Reports a lost transaction to the client when it tries to continue it. Returns whether the
+    /// next batch goes to the server instead.
     fn reject_lost(&mut self) -> bool {
         let input = &mut self.client.wire.rest;
         let first = frames::head(input).ok().flatten();

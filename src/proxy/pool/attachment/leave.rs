@@ -16,20 +16,21 @@ use crate::pool::slot::Usage;
 use crate::session::over;
 use crate::wire::farewell;
 
-/// How long the client's last error may hold up the cleanup.
+/// Timeout for sending the final error to the client, so that it cannot delay the cleanup.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Interval between cancel requests for a backend that is still running.
 const CANCEL_INTERVAL: Duration = Duration::from_secs(2);
-/// The same after one has taken effect. The client may have pipelined more statements.
+/// Delay before the next cancel request once one has taken effect. The client may have pipelined
+/// more statements.
 const NEXT_CANCEL_DELAY: Duration = Duration::from_millis(50);
-/// How long such a backend counts against the limits.
+/// Maximum time for which a backend that is still running counts against the pool limits.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Attachment<'_> {
     /// Sends the client its last error and cleans up. Returns whether the connection can be reused.
     pub(super) async fn end_session(&mut self, failure: Failure) -> bool {
         let mut words = self.client.last_words(self.port, failure);
-        // There is no room for an error inside another message.
+        // An error cannot be sent in the middle of another message.
         if !self.exchange.can_tell_client() || self.leaves_at.is_some() {
             words.clear();
         }
@@ -63,8 +64,8 @@ impl Attachment<'_> {
         !matches!(session.mobility, Mobility::Pinned(_)) && session.channels.is_empty()
     }
 
-    /// Cancels what the backend is running, and waits until it has exited, so that the limits stay true. Returns
-    /// `false`: the connection cannot be reused.
+    /// Cancels the backend's work and waits until it has exited, so that the connection limits
+    /// hold. Always returns `false`: the connection cannot be reused.
     pub(super) async fn terminate(&mut self) -> bool {
         let (port, epoch) = (self.port, self.server.epoch);
         // A connection that is broken has nothing left to run, or cannot be reached.

@@ -1,4 +1,4 @@
-//! The direction from the server to the client.
+//! Matches the server's replies with pending requests and forwards them to the client.
 
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ pub(crate) enum Interruption {
     Fatal(Vec<u8>),
     /// The reset has failed with this ErrorResponse, and the server has skipped the client's messages.
     ResetFailed(Vec<u8>),
-    /// The server has raised one of the errors that the caller wanted to see.
+    /// The server raised an error with one of the SQLSTATEs that the caller intercepts.
     Refused,
     /// A reply does not match the requests.
     OutOfSync,
@@ -74,7 +74,8 @@ impl Exchange {
                     false
                 }
                 reply::NOTICE_RESPONSE => {
-                    // The client has had the notices of this statement when it prepared it.
+                    // The client already received this statement's notices when it first prepared
+                    // it.
                     !matches!(self.pending.front(), Some(Request::Load(..)))
                 }
                 reply::NOTIFICATION_RESPONSE => true,
@@ -215,7 +216,7 @@ impl Exchange {
         Some(is_for_client)
     }
 
-    /// Learns from a command tag what the server has really done.
+    /// Records the effects that a command tag reveals.
     fn command_complete(
         &mut self,
         tag: &[u8],
@@ -250,7 +251,7 @@ impl Exchange {
         }
     }
 
-    /// Tells the client the reported parameters that differ from what it knows.
+    /// Sends ParameterStatus for the parameters that differ from the client's values.
     fn report_parameters(
         &self,
         session: &mut SessionState,

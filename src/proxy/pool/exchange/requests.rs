@@ -1,4 +1,5 @@
-//! The direction from the client to the server.
+//! Queues the client's requests and forwards them to the server, preparing missing statements
+//! first.
 
 use std::sync::Arc;
 
@@ -40,7 +41,7 @@ fn statement_message(tag: u8, name: &[u8]) -> Vec<u8> {
     message(tag, &[b"S", name, b"\0"].concat())
 }
 
-/// What becomes of a client's message.
+/// Decision about a client message.
 enum Action {
     Forward,
     Drop,
@@ -130,7 +131,7 @@ impl Exchange {
         }
     }
 
-    /// Decides what becomes of a message, and queues its request.
+    /// Decides whether to forward, drop or delay a message, and queues its request.
     fn admit(
         &mut self,
         message: Message<'_>,
@@ -147,7 +148,8 @@ impl Exchange {
         }
         if let Some(copy) = &mut self.copy {
             return Ok(match tag {
-                // What follows a COPY is read differently if it fails, so its outcome has to be known first.
+                // The server interprets the messages after a COPY differently if it fails, so its
+                // outcome must be known first.
                 _ if copy.is_done => Action::Wait,
                 frontend::SYNC | frontend::FLUSH => Action::Drop,
                 frontend::COPY_DATA => Action::Forward,
@@ -311,7 +313,7 @@ impl Exchange {
             lists.then_some(all).into_iter().flatten().chain(named).filter_map(lacks).collect();
         missing.sort_by(|a, b| (&a.0, a.1).cmp(&(&b.0, b.1)));
         missing.dedup_by(|a, b| a.0 == b.0);
-        // What is outstanding may close or deallocate the statement.
+        // An outstanding request may close or deallocate the statement.
         if !missing.is_empty() && self.is_running() {
             return true;
         }
@@ -336,7 +338,7 @@ impl Exchange {
                 self.push(Request::Exists);
                 self.push(Request::Unload(Some(name.clone())));
             }
-            // What the current batch has set is not reported before its end.
+            // Settings changed by the current batch are not reported until it ends.
             let is_known = !(self.in_batch && session.trace.is_touched);
             let swap = statement.settings_swap(is_known.then_some(&session.parameters));
             swap.iter().for_each(|[apply, _]| self.push_query(apply, out));

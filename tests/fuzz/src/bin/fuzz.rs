@@ -1,5 +1,5 @@
-//! The engine: libFuzzer around one target, which `QUORATE_FUZZ_TARGET` names. Started by
-//! `scripts/fuzz.sh`.
+//! libFuzzer entry point for the target named by `QUORATE_FUZZ_TARGET`. `scripts/fuzz.sh` starts
+//! it.
 
 #![no_main]
 

@@ -1,5 +1,5 @@
-//! Feeds inputs from files to a target, without the engine: `quorate-fuzz-replay TARGET FILE...`. A
-//! folder stands for the files in it. Ends with the panic of the first that fails.
+//! Replays input files against a fuzz target without libFuzzer: `quorate-fuzz-replay TARGET
+//! FILE...`. A directory stands for the files in it. Panics on the first input that fails.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;

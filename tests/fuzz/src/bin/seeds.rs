@@ -1,5 +1,5 @@
-//! Writes the inputs to begin with that are made of values of the product, into `corpus/`. To be
-//! run when a format gets something new; what is there under another name stays.
+//! Writes the generated seed inputs to `corpus/`. Run it when a format changes. Files with other
+//! names are kept.
 
 use std::path::Path;
 

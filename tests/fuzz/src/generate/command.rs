@@ -1,4 +1,4 @@
-//! Commands near what a state would take.
+//! Generates commands close to what a given state would accept.
 
 use quorate_domain::alarm::{Alarm, AlarmCode, Notice, NoticeCode};
 use quorate_domain::candidate::{self, Proof};
@@ -24,7 +24,7 @@ const REASONS: [CloseReason; 6] = [
     CloseReason::Failover,
 ];
 
-/// A command that `state` may take, at the time `at` and in the Raft term `term`.
+/// Generates a command that `state` might accept at time `at` in Raft term `term`.
 pub fn command(input: &mut Input<'_>, state: &ControlState, at: WallMillis, term: u64) -> Command {
     let cluster = cluster(input);
     let at = if input.stray() { WallMillis(input.number(at.0)) } else { at };
@@ -99,7 +99,7 @@ fn alarm(input: &mut Input<'_>) -> Alarm {
 }
 
 fn change(input: &mut Input<'_>, state: &ClusterState, term: u64) -> Change {
-    // One choice in a byte; the weights are those of a cluster's life.
+    // One byte selects the command. The weights approximate the life cycle of a cluster.
     let kind = input.byte();
     let current = epoch(input, state.epoch);
     let syncs = syncs(input, state);
@@ -210,7 +210,7 @@ fn membership(input: &mut Input<'_>, expect_epoch: Epoch) -> Change {
     })
 }
 
-/// A list that is now and then longer than what is taken of it.
+/// Generates a list that occasionally exceeds the length that the product keeps.
 fn many<T: Clone>(input: &mut Input<'_>, mut item: impl FnMut(&mut Input<'_>) -> T) -> Vec<T> {
     let mut list = input.list(4, &mut item);
     if input.stray() {
@@ -254,7 +254,7 @@ fn grant(
         evidence.push(sealed(input, state, name));
     }
     let proof = Proof::Waived;
-    // Mostly the one that the rules choose.
+    // Usually pick the candidate that the failover rules choose.
     let wish = candidate::wish(state, WallMillis(0));
     let best = candidate::choose(state, &evidence, wish.as_ref(), proof).ok();
     let (member, guard) = match best {

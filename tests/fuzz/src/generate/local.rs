@@ -1,4 +1,4 @@
-//! What a member is, as its agent knows it.
+//! Generates a member's local state, as its agent sees it.
 
 use quorate_domain::ClusterState;
 use quorate_domain::lease::HolderLease;
@@ -10,7 +10,7 @@ use quorate_types::{BootTime, ClusterName, Epoch, MemberName};
 use super::{epoch, guard, lsn, sealed, system_id};
 use crate::input::Input;
 
-/// What `member` may be while the cluster's state is `state`.
+/// Generates a possible local state of `member` for the cluster state `state`.
 pub fn local(
     input: &mut Input<'_>,
     cluster: &ClusterName,

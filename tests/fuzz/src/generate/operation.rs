@@ -1,4 +1,4 @@
-//! Commands of the operator.
+//! Generates operator commands.
 
 use quorate_domain::ClusterState;
 use quorate_domain::command::Change;
@@ -9,7 +9,7 @@ use quorate_types::{Epoch, WallMillis};
 use super::{guard, member};
 use crate::input::Input;
 
-/// A command that begins, moves on or ends an operation, or a pause.
+/// Generates a command that starts, advances or finishes an operation or a pause.
 pub fn operation(input: &mut Input<'_>, state: &ClusterState, current: Epoch) -> Change {
     let known = state.next_operation;
     match input.below(12) {
@@ -63,7 +63,7 @@ pub fn operation(input: &mut Input<'_>, state: &ClusterState, current: Epoch) ->
         7 => Change::Pause { until: input.option(|i| WallMillis(i.number(1))), by: input.text() },
         8 => Change::Resume { over: input.option(|i| WallMillis(i.number(1))), by: input.text() },
         9 => Change::Requested {
-            // Few names, so that some come again.
+            // Few distinct IDs, so that some repeat.
             token: Token { id: input.below(3).to_string(), content: input.number(1) },
             change: Box::new(Change::Resume { over: None, by: input.text() }),
         },

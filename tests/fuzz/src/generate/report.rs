@@ -1,4 +1,4 @@
-//! What agents report.
+//! Generates agents' status reports.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ fn space(input: &mut Input<'_>) -> Space {
     Space { free_bytes: input.number(10 * GIB), total_bytes: input.number(100 * GIB), inodes: None }
 }
 
-/// A report of `member`, the `number`th of its agent.
+/// Generates a report of `member` with a sequence number close to `number`.
 pub fn report(
     input: &mut Input<'_>,
     state: &ClusterState,
@@ -29,7 +29,7 @@ pub fn report(
     let guard = input.byte();
     let guard = if guard > 240 { None } else { Some(guard_of(input, member)) };
     let held = state.tenure.as_ref().filter(|t| t.member == *member);
-    // Now and then it has ended what it holds, and proves it.
+    // Occasionally the member has stopped in its epoch and reports the proof.
     let ends = held.filter(|_| input.below(6) == 1);
     Report {
         guard,

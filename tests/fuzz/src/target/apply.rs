@@ -1,4 +1,4 @@
-//! `domain::apply`: any commands on any state that commands reach.
+//! Fuzz target for `domain::apply`: arbitrary commands on any reachable state.
 
 use quorate_domain::Command;
 use quorate_domain::apply::Position;
@@ -8,11 +8,12 @@ use crate::input::Input;
 use crate::judge::Log;
 use crate::{generate, states};
 
-/// More would only make it slow: every state is reached by few commands.
+/// Maximum number of commands per input. More would only slow fuzzing down, since few commands
+/// reach any state.
 const STEPS_MAX: usize = 48;
 
-/// The first byte chooses the state to begin with; the rest are commands, one after another: as
-/// JSON where that begins with `[`, else drawn from the bytes.
+/// The first byte selects the initial state. The rest is a list of commands: JSON if it starts with
+/// `[`, otherwise generated from the bytes.
 pub fn run(bytes: &[u8]) {
     let mut input = Input::new(bytes);
     let mut log = Log::new(states::state(input.byte()));

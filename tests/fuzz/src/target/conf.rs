@@ -1,5 +1,5 @@
-//! The files that PostgreSQL is configured by: what the operator says must get through as it is,
-//! and must never become another setting.
+//! Fuzz target for PostgreSQL's configuration files. The operator's values must arrive unchanged
+//! and must never inject another setting.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use quorate_types::{ClusterName, Epoch};
 use crate::input::Input;
 use crate::{generate, postgresql};
 
-/// The first byte chooses what the rest is taken for.
+/// The first byte selects how the rest is interpreted.
 pub fn run(bytes: &[u8]) {
     let mut input = Input::new(bytes);
     match input.byte() % 4 {
@@ -43,7 +43,8 @@ fn parameters(input: &mut Input<'_>) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// What PostgreSQL reads of the operator's file is what the operator wrote, without what is ours.
+/// Checks that PostgreSQL reads back exactly the operator's parameters, minus those that Quorate
+/// owns.
 fn operator(input: &mut Input<'_>) {
     let given = parameters(input);
     let Ok(text) = render_operator(&given) else {
@@ -55,7 +56,7 @@ fn operator(input: &mut Input<'_>) {
     let read: BTreeMap<String, String> = read.into_iter().collect();
     for (name, value) in &given {
         if !is_owned(name) {
-            // Two names that differ in case only are one to PostgreSQL: the last counts.
+            // Names are case-insensitive in PostgreSQL, and the last occurrence wins.
             let last = given.iter().rfind(|(n, _)| n.eq_ignore_ascii_case(name));
             let wanted = last.map_or(value, |(_, value)| value);
             assert_eq!(read.get(&name.to_ascii_lowercase()), Some(wanted), "{text:?}");
@@ -148,7 +149,7 @@ fn ours(input: &mut Input<'_>) {
     }
 }
 
-/// Whatever ALTER SYSTEM has left there, nothing of ours is in it afterwards.
+/// Checks that stripping removes every Quorate-owned setting from whatever `ALTER SYSTEM` wrote.
 fn altered(text: &str) {
     let (kept, removed) = strip_owned(text);
     assert!(removed.iter().all(|name| conf::is_owned(name)));
@@ -165,7 +166,7 @@ fn altered(text: &str) {
     }
 }
 
-/// Our rules come first and the operator's are as many as they were.
+/// Checks that Quorate's HBA rules come first and that the number of operator rules is unchanged.
 fn access(input: &mut Input<'_>) {
     let rules = Rules {
         agent: "root".to_owned(),
@@ -194,6 +195,6 @@ fn access(input: &mut Input<'_>) {
     }
     let first: Vec<&str> = lines[0].iter().filter_map(|f| f.first()).map(String::as_str).collect();
     assert_eq!(first, ["local", "all", "quorate_agent", "peer", "map=quorate"]);
-    // A line that ends so would take the next one with it.
+    // A trailing backslash would join a line with the next one.
     assert!(!text.lines().any(|line| line.ends_with('\\')), "{text:?}");
 }

@@ -1,4 +1,5 @@
-//! The configuration file: every text is refused with reasons or read, and what is read works.
+//! Fuzz target for the configuration file. Any text is either rejected with reasons or yields a
+//! usable configuration.
 
 use std::path::Path;
 
@@ -8,7 +9,7 @@ use quorate_postgres::conf::check_operator;
 
 use crate::{alloc, postgresql};
 
-/// The file.
+/// The input is the file's contents.
 pub fn run(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     let file = Path::new("/etc/quorate/hanode.toml");
@@ -20,7 +21,8 @@ pub fn run(bytes: &[u8]) {
     }
 }
 
-/// Every refusal names what it is about and how to mend it, on lines that it makes itself.
+/// Checks that an error names the key and gives a hint, and that the input cannot inject line
+/// breaks.
 fn refused(error: &Error) {
     let told = error.to_string();
     assert!(told.contains("hanode.toml") && told.contains("To mend it: "), "{told:?}");
@@ -41,8 +43,8 @@ fn accepted(text: &str, file: &Path, config: &Config) {
     let again = Config::parse(&table.to_string(), file).expect("the same in another form");
     assert_eq!(again, *config);
     for cluster in config.clusters.values() {
-        // What comes later must not refuse what the file's reader let pass: it would only be seen
-        // when the cluster does not come up.
+        // Later stages must not reject what the parser accepted. That would show only when the
+        // cluster fails to start.
         assert_eq!(spec_problem(cluster), None, "{cluster:?}");
         for line in &cluster.hba {
             assert_eq!(

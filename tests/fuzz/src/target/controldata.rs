@@ -1,4 +1,4 @@
-//! The output of `pg_controldata`: `postgres::controldata::parse`.
+//! Fuzz target for the parser of `pg_controldata` output.
 
 use std::fmt::Write;
 
@@ -8,9 +8,9 @@ use quorate_types::Lsn;
 
 use crate::alloc;
 
-/// The output, as text.
+/// The input is the program's output.
 pub fn run(bytes: &[u8]) {
-    // The product reads it as this, too.
+    // The product also decodes it lossily.
     let text = String::from_utf8_lossy(bytes);
     let bytes_max = 64 * 1024 + 64 * text.len();
     let data = match alloc::within(bytes_max, "pg_controldata", || parse(&text)) {
@@ -32,7 +32,7 @@ pub fn run(bytes: &[u8]) {
     assert!(matches!(parse(&damaged), Err(Error::Corrupt { .. })));
 }
 
-/// As the program would print it.
+/// Formats `data` as `pg_controldata` would print it.
 fn printed(data: &ControlData) -> String {
     let state = match data.state {
         ClusterState::StartingUp => "starting up",

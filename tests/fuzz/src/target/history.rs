@@ -1,4 +1,4 @@
-//! Timeline history files: `postgres::history`, and the lineage that is read from them.
+//! Fuzz target for timeline history files and the lineage derived from them.
 
 use quorate_postgres::history::{History, file_name, parse_file_name};
 use quorate_postgres::wal::Segment;
@@ -7,7 +7,7 @@ use quorate_types::{Lsn, Timeline};
 use crate::alloc;
 use crate::input::Input;
 
-/// Four bytes of the timeline, then the file.
+/// The input is a four-byte timeline ID followed by the file's contents.
 pub fn run(bytes: &[u8]) {
     let mut input = Input::new(bytes);
     let number = (0..4).fold(0_u32, |n, _| n << 8 | u32::from(input.byte()));
@@ -39,7 +39,8 @@ pub fn run(bytes: &[u8]) {
     assert_eq!(history.timeline_of(Lsn(start.0.max(1))), timeline);
 }
 
-/// `tliOfPointInHistory` of PostgreSQL's `timeline.c`: the newest entry whose range holds it.
+/// Model of `tliOfPointInHistory` in PostgreSQL's `timeline.c`: the newest entry whose range
+/// contains `lsn`.
 fn as_postgresql_finds_it(history: &History, lsn: Lsn) -> Timeline {
     let mut begin = Lsn(0);
     let mut ranges = Vec::new();
@@ -55,7 +56,7 @@ fn as_postgresql_finds_it(history: &History, lsn: Lsn) -> Timeline {
     ranges.iter().rev().find(holds).map_or(history.timeline, |(timeline, _, _)| *timeline)
 }
 
-/// The same text, taken for names of files.
+/// Checks that `text` round-trips if it parses as a history file or WAL segment name.
 fn names(text: &str) {
     if let Some(timeline) = parse_file_name(text) {
         assert_eq!(file_name(timeline), text);

@@ -1,4 +1,5 @@
-//! The planner, and what follows from the state for each member: total, and never against `apply`.
+//! Fuzz target for the planner and for each member's reconciliation. Both must be total and
+//! consistent with `apply`.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use crate::{generate, states};
 
 const STEPS_MAX: usize = 96;
 
-/// A leader of the control plane with one cluster.
+/// Simulated control plane leader with one cluster.
 struct Leader {
     log: Log,
     observed: Observations,
@@ -29,7 +30,7 @@ struct Leader {
     index: u64,
 }
 
-/// The first byte chooses the state to begin with; the rest are what happens, one after another.
+/// The first byte selects the initial state. The rest is a sequence of events.
 pub fn run(bytes: &[u8]) {
     let mut input = Input::new(bytes);
     let now = BootTime::from_nanos(1_000_000_000_000);
@@ -130,7 +131,7 @@ impl Leader {
         }
     }
 
-    /// One member does what is asked of it.
+    /// Reconciles one member and checks the resulting action.
     fn obeys(&self, input: &mut Input<'_>) {
         let Some(cluster) = self.cluster() else { return };
         let member = generate::member(input);
@@ -141,7 +142,7 @@ impl Leader {
         judge_action(&member, &wanted, &local, self.now, &action);
     }
 
-    /// What people and programs are shown of it can always be put together.
+    /// Checks that the status and history can always be converted for the API.
     fn shows(&self) {
         for (name, cluster) in &self.log.state().clusters {
             let (observations, now, wall) = (&self.observed, self.now, self.wall());
@@ -155,7 +156,7 @@ impl Leader {
             }
             convert::hosts(cluster);
             for member in cluster.members.keys() {
-                // Whoever is named passes the checks, or the checks say why not.
+                // Every target either passes the checks or gets a reason for the rejection.
                 for target in [None, Some(member)] {
                     if let Err(problems) =
                         switchover_check(cluster, &self.observed, target, self.now)
@@ -172,7 +173,7 @@ impl Leader {
     }
 }
 
-/// Nothing dangerous is done but on the grounds that the protocol names.
+/// Asserts that dangerous actions occur only under the conditions that the protocol requires.
 fn judge_action(
     member: &MemberName,
     wanted: &Desired,

@@ -1,11 +1,11 @@
-//! What strangers say to the proxy: the first bytes of a connection, texts of SQL, and messages to a server that many
-//! clients share.
+//! Fuzz target for untrusted input to the proxy: startup packets, SQL text and messages on a pooled
+//! connection.
 
 use quorate_proxy::trial;
 
 use crate::input::Input;
 
-/// The first byte chooses what the rest is taken for.
+/// The first byte selects how the rest is interpreted.
 pub fn run(bytes: &[u8]) {
     let mut input = Input::new(bytes);
     match input.byte() % 3 {
@@ -23,7 +23,7 @@ const NAMES: [&str; 4] = ["", "a", "b", "S_1"];
 const TEXTS: [&str; 6] =
     ["SELECT 1", "SELECT $1", "DEALLOCATE a", "DEALLOCATE ALL", "SELECT !", "SET a.b = 'c'"];
 
-/// Messages as a driver would send them, in any order.
+/// Generates well-formed frontend messages in arbitrary order.
 fn said(input: &mut Input<'_>) -> Vec<u8> {
     let messages = input.list(24, |input| {
         let (name, text) = (input.pick(&NAMES), input.pick(&TEXTS));

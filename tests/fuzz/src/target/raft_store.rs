@@ -1,5 +1,5 @@
-//! What a Raft node finds on its disk at a start: whatever a crash or damage has left, it begins with
-//! all that was committed there, or it does not begin.
+//! Fuzz target for opening the Raft store after a crash or corruption. The node must either start
+//! with everything that was committed there, or refuse to start.
 
 mod damage;
 mod node;
@@ -32,8 +32,8 @@ const CONTROL_PLANE: &str = "demo";
 const STEPS_MAX: usize = 32;
 const DAMAGES_MAX: usize = 3;
 
-/// The first byte says how much is damaged, then come what the node does and the damage. Where it
-/// is 255, the rest is a write-ahead log of RocksDB.
+/// The first byte sets the number of corruptions, followed by the node's operations and the
+/// corruptions. If it is 255, the rest is a RocksDB write-ahead log.
 pub fn run(bytes: &[u8]) {
     let mut input = Input::new(bytes);
     match input.byte() {
@@ -42,7 +42,7 @@ pub fn run(bytes: &[u8]) {
     }
 }
 
-/// What a start has made of the disk.
+/// State recovered from disk at startup.
 struct Started {
     store: StoreId,
     vote: Option<Vote>,
@@ -57,7 +57,7 @@ async fn node_starts(damages: usize, input: &mut Input<'_>) {
     for _ in 0..steps {
         node.does(input).await;
     }
-    // A crash and damage at one time could explain nearly everything.
+    // Do not combine lost writes with corruption: together they could explain almost any outcome.
     let losable = node.engine.losable();
     let keep = if damages == 0 { input.below(losable + 1) } else { losable };
     let engine = node.engine.crash(keep);
@@ -74,7 +74,8 @@ async fn node_starts(damages: usize, input: &mut Input<'_>) {
         ([_], Err(error)) => {
             assert!(!error.is_empty());
         }
-        // Much is not there any more; what is there is what once was.
+        // After several corruptions much may be missing, but whatever remains must have been
+        // written once.
         (many, Ok(started)) if !many.iter().any(|d| matches!(d, Damage::Replaced)) => {
             node.invents_nothing(&started);
         }
@@ -85,7 +86,8 @@ async fn node_starts(damages: usize, input: &mut Input<'_>) {
 fn one_damage(node: &Node, damage: &Damage, started: &Started) {
     match damage {
         Damage::Changed { place } => panic!("nobody notices what was changed in {place}"),
-        // A right checksum over anything: that is no damage, and only must not be a panic.
+        // Arbitrary bytes with a valid checksum are not corruption. They must only not cause a
+        // panic.
         Damage::Replaced => {}
         Damage::Lost { space, key } => {
             let vote_lost = (*space, key.as_slice()) == (Space::Meta, b"vote");
@@ -102,7 +104,7 @@ fn one_damage(node: &Node, damage: &Damage, started: &Started) {
     }
 }
 
-/// As `raft::start` does it.
+/// Opens the store in the same way as `raft::start`.
 async fn start(engine: &KvMem) -> Result<Started, String> {
     let told = |e: &dyn std::fmt::Display| e.to_string();
     let shared = || Arc::new(engine.clone());

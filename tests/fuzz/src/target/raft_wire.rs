@@ -1,4 +1,4 @@
-//! Messages between controllers: `raft::wire`.
+//! Fuzz target for the encoding of Raft messages between controllers.
 
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
@@ -15,7 +15,7 @@ use crate::input::Input;
 
 type Types = TypeConfig<TokioRuntime>;
 
-/// The first byte chooses what the body is taken for; the rest is the message.
+/// The first byte selects the body type. The rest is the message.
 pub fn run(bytes: &[u8]) {
     let mut input = Input::new(bytes);
     let kind = input.byte();
@@ -45,7 +45,7 @@ fn body<T: Serialize + DeserializeOwned>(message: &Message<'_>) {
     assert_eq!(again.header, message.header);
     assert_eq!(again.raw, message.raw);
     let same: T = again.body().expect("what was written can be read");
-    // openraft's messages cannot be compared, their text can.
+    // openraft's messages cannot be compared directly, so compare their JSON.
     let text = |body: &T| serde_json::to_vec(body).expect("it can be written");
     assert_eq!(text(&same), text(&body), "a message changes on its way");
 }

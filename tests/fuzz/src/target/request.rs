@@ -1,4 +1,5 @@
-//! The control API: any request on any state is answered, or refused with a reason.
+//! Fuzz target for the control API. Any request in any state gets a response or an error with a
+//! reason.
 
 use std::sync::Arc;
 
@@ -20,10 +21,11 @@ use crate::input::Input;
 use crate::run::block_on;
 use crate::{generate, judge, states};
 
-/// Messages of a stream that are looked at.
+/// Maximum number of stream messages to check.
 const MESSAGES_MAX: usize = 2;
 
-/// A state, reports, and who is asked; then the method and its request.
+/// The input selects a state, reports and the node's Raft role, followed by the method and its
+/// request.
 pub fn run(bytes: &[u8]) {
     let mut input = Input::new(bytes);
     let state = states::state(input.byte());
@@ -93,7 +95,8 @@ async fn ask(api: &Api, method: u8, body: &[u8]) {
     }
 }
 
-/// What cannot be read is refused before it comes here: its readable part is enough.
+/// Decodes as much of `body` as possible. Undecodable requests are rejected before they reach the
+/// service.
 fn request<T: Message + Default>(body: &[u8]) -> Request<T> {
     let mut message = T::default();
     let _ = message.merge(body);
@@ -115,20 +118,20 @@ where
     }
 }
 
-/// A refusal says what is wrong, by a rule that programs know, and has a code of its own.
+/// Checks that an error has a message, a machine-readable rule and a specific status code.
 fn refusal(status: &Status) {
     assert!(!status.message().is_empty(), "{status:?}");
     assert!(status.message().len() < 4096, "{status:?}");
     assert!(!matches!(status.code(), Code::Unknown | Code::Internal | Code::Ok), "{status:?}");
     let infos: Vec<v1::ErrorInfo> = details::decode(status.details());
     assert!(!infos.is_empty() && infos.iter().all(|i| !i.rule.is_empty()), "{status:?}");
-    // It fits into the headers of an HTTP response.
+    // The error must fit into HTTP response headers.
     let response = status.clone().into_http::<Vec<u8>>();
     let bytes: usize = response.headers().values().map(|v| v.len()).sum();
     assert!(bytes < 16 * 1024, "{bytes} bytes of headers: {status:?}");
 }
 
-/// A node that applies what is proposed to it.
+/// Fake node that applies proposals immediately.
 struct Node(Sender<Arc<View>>);
 
 #[tonic::async_trait]

@@ -1,4 +1,4 @@
-//! Messages between agents and controllers: `session::wire`.
+//! Fuzz target for the RPC messages between agents and controllers.
 
 use std::fmt::Debug;
 
@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use crate::alloc;
 use crate::input::Input;
 
-/// The first byte chooses the message, the rest is its body.
+/// The first byte selects the message type. The rest is its body.
 pub fn run(bytes: &[u8]) {
     let mut input = Input::new(bytes);
     let kind = input.byte();
@@ -27,7 +27,7 @@ pub fn run(bytes: &[u8]) {
         5 => message::<Result<ReportReply, SessionError>>(body),
         6 => message::<Result<PollReply, SessionError>>(body),
         7 => message::<Result<RenewReply, SessionError>>(body),
-        // Not a message: what a member remembers of itself has the same form.
+        // The member record is not a message, but it uses the same encoding.
         _ => message::<MemberRecord>(body),
     }
 }

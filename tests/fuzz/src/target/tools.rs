@@ -1,4 +1,4 @@
-//! What PostgreSQL's programs print, and what the kernel says of processes.
+//! Fuzz target for the parsers of PostgreSQL tool output and of the kernel's process information.
 
 use quorate_postgres::aside::{Aside, utc_stamp};
 use quorate_postgres::basebackup::{parse_positions, parse_progress};
@@ -6,7 +6,8 @@ use quorate_postgres::binaries::Version;
 use quorate_postgres::{activity, rewind};
 use quorate_types::WallMillis;
 
-/// The text, taken for each of them. Its first line stands for a second file where one is needed.
+/// Feeds the text to each parser. If a parser needs two files, the first line serves as one of
+/// them.
 pub fn run(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     if let Some(progress) = parse_progress(&text) {
@@ -25,7 +26,7 @@ pub fn run(bytes: &[u8]) {
         Aside { path: "/x".into(), stamp, reason: String::new(), bytes: 0 }.at_unix_ms()
     };
     aside(first.to_owned());
-    // Every time has a stamp that is read back to the second.
+    // Every timestamp must round-trip with a precision of one second.
     let mut number = [0; 8];
     number.iter_mut().zip(bytes).for_each(|(to, from)| *to = *from);
     let at = u64::from_le_bytes(number);

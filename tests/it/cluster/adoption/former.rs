@@ -1,7 +1,8 @@
-//! Clusters of Patroni and of repmgr come under management as `docs/install.md` says it, and go back.
+//! Tests of migrating from Patroni and repmgr as described in `docs/install.md`, and of rolling
+//! back.
 //!
-//! What is in the directories is what Patroni 4.1 and repmgr 5.3 leave in those of PostgreSQL 15.
-//! Neither has to be installed: what their programs would do is done here.
+//! The data directories mimic what Patroni 4.1 and repmgr 5.3 leave with PostgreSQL 15. Neither
+//! tool has to be installed: the tests perform their actions.
 
 use std::fs;
 use std::path::Path;
@@ -14,7 +15,7 @@ use quorate_harness::{APP_PASSWORD, APP_USER, Cluster, HEAL, Mode, Node, until};
 use super::old::{Old, path, postgres};
 use super::{adopting, dry_run, goods};
 
-/// Writes a file as PostgreSQL's user has it.
+/// Writes a file owned by the `postgres` user.
 fn give(dir: &Path, name: &str, text: &str) {
     put(&dir.join(name), text, 0o600);
     let owned = Command::new("chown").arg("postgres:postgres").arg(dir.join(name)).status();
@@ -26,7 +27,7 @@ fn add(dir: &Path, name: &str, text: &str) {
     give(dir, name, &format!("{before}{text}"));
 }
 
-/// A certificate of this machine alone, beside the data.
+/// Creates a host-specific certificate in the data directory.
 fn certify(dir: &Path, name: &str) {
     let subject = format!("/CN={name}");
     let mut command = Command::new("openssl");
@@ -44,7 +45,7 @@ fn certificate(node: &Node) -> String {
     fs::read_to_string(node.data_dir().join("server.crt")).expect("a certificate")
 }
 
-/// A copy of the primary, by `pg_basebackup` as this user.
+/// Clones the primary with `pg_basebackup`, passing the extra arguments in `more`.
 fn copy<'a>(cluster: &Cluster, node: &'a Node, primary: &Old<'_>, more: &[&str]) -> Old<'a> {
     let standby = Old::place(cluster, node);
     let into = node.data_dir();
@@ -54,7 +55,7 @@ fn copy<'a>(cluster: &Cluster, node: &'a Node, primary: &Old<'_>, more: &[&str])
     standby
 }
 
-/// Whether TLS goes to this member, as a client sees it.
+/// Returns `t` if a client connection to this member uses TLS.
 fn encrypted(node: &Node) -> String {
     let sql = node.sql();
     let to = format!(
@@ -65,7 +66,7 @@ fn encrypted(node: &Node) -> String {
     postgres("psql", &[&to, "-qAtc", question]).trim().to_owned()
 }
 
-/// Adopts stopped data whose primary is `a`'s, as the page says it.
+/// Adopts the stopped data with `a` as primary, following the manual.
 async fn adopt(cluster: &Cluster, told: &[&str]) {
     let dry = until("nothing stands against the adoption", HEAL, || async {
         let dry = dry_run(cluster, &[]).await;
@@ -81,14 +82,14 @@ async fn adopt(cluster: &Cluster, told: &[&str]) {
     assert_eq!(status.primary().as_deref(), Some("a"));
     let said = cluster.hactl(&["status"]).await.stdout;
     eprintln!("{said}");
-    // Tests want fewer connections than these servers had, which is an alarm by itself.
+    // The tests configure fewer connections than these servers had, which raises its own alarm.
     for alarm in ["settings-changed", "next-start"] {
         assert!(!said.contains(alarm), "{said}");
     }
     cluster.prepare_database().await;
 }
 
-/// There and back, while somebody writes.
+/// Switches over and back under write load.
 async fn switch_over(cluster: &Cluster) {
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
@@ -101,13 +102,13 @@ async fn switch_over(cluster: &Cluster) {
     cluster.judge(writers, since).await;
 }
 
-/// The way back: the primary is where it was, all is stopped without a failover, and the old servers
-/// start with what they were configured with.
+/// Rolls back the adoption. With the primary on its original node, stops everything without a
+/// failover and starts the old servers with their original configuration.
 async fn go_back(cluster: &Cluster, primary: &Old<'_>, standby: &Old<'_>, slot: &str) {
     let paused = cluster.hactl(&["pause", "--yes"]).await;
     assert_eq!(paused.code, 0, "{paused:?}");
     let [a, b, c] = &cluster.nodes[..] else { panic!("three nodes") };
-    // The primary first, so that the standby has its last record.
+    // Stop the primary first, so that the standby receives its last record.
     a.stop().await;
     tokio::join!(b.stop(), c.stop());
     for node in [a, b] {
@@ -137,7 +138,7 @@ async fn go_back(cluster: &Cluster, primary: &Old<'_>, standby: &Old<'_>, slot: 
     standby.stop();
 }
 
-/// `postgresql.conf` as Patroni writes it at each start; what `initdb` made is
+/// Writes `postgresql.conf` as Patroni does at each start. The file from `initdb` is
 /// `postgresql.base.conf`.
 fn patroni_conf(old: &Old<'_>, dir: &Path, more: &str) {
     let (data, socket) = (path(dir), &old.socket);
@@ -183,7 +184,7 @@ async fn what_patroni_leaves_is_taken_over_and_given_back() {
     }
     primary.start();
     primary.fill();
-    // Patroni knows who its standbys are, and has others' slots everywhere.
+    // Patroni has slots for its standbys, and keeps other consumers' slots on every member.
     primary.sql("CREATE ROLE replicator LOGIN REPLICATION PASSWORD 'rep-pass'");
     primary.sql("CREATE ROLE rewind_user LOGIN PASSWORD 'rew-pass'");
     primary.sql("GRANT EXECUTE ON FUNCTION pg_read_binary_file(text) TO rewind_user");
@@ -214,7 +215,7 @@ async fn what_patroni_leaves_is_taken_over_and_given_back() {
     for slot in ["pg1", "reader"] {
         standby.sql(&format!("SELECT pg_create_physical_replication_slot('{slot}', true)"));
     }
-    // Of a primary with a synchronous standby.
+    // The configuration of a primary with a synchronous standby.
     patroni_conf(&primary, &dir, "synchronous_standby_names = 'pg2'\n");
     primary.sql("SELECT pg_reload_conf()");
     primary.sql("INSERT INTO goods VALUES (1001, 'later')");
@@ -258,7 +259,7 @@ async fn what_patroni_leaves_is_taken_over_and_given_back() {
     go_back(cluster, &primary, &standby, "pg2").await;
 }
 
-/// A directory that PostgreSQL's user may write.
+/// Creates a directory owned by the `postgres` user.
 fn postgres_dir(dir: &Path) {
     fs::create_dir_all(dir).expect("a directory");
     let owned = Command::new("chown").arg("postgres:postgres").arg(dir).status();
@@ -299,7 +300,7 @@ async fn what_repmgr_leaves_is_taken_over_and_given_back() {
     put(&into.join("a-file-of-the-standby"), "kept", 0o644);
     primary.stop();
     standby.stop();
-    // Its library is loaded as long as its package is there, and the package is gone.
+    // The configuration still preloads repmgr's library, but the package has been removed.
     let plain = [&dir, &into].map(|dir| fs::read_to_string(dir.join("postgresql.conf")).unwrap());
     for dir in [&dir, &into] {
         add(dir, "postgresql.conf", "shared_preload_libraries = 'repmgr'\n");
@@ -316,7 +317,7 @@ async fn what_repmgr_leaves_is_taken_over_and_given_back() {
     }
     switch_over(cluster).await;
 
-    // The way back needs the library again; here it was never there.
+    // A rollback needs the library again, which was never installed here.
     for (node, plain) in [(a, &plain[0]), (b, &plain[1])] {
         let kept = node.state_dir().join("member").join(format!("main.{}", node.member));
         let kept = kept.join("adopted/postgresql.conf");

@@ -1,4 +1,5 @@
-//! Servers that were made before anybody managed them: by `initdb`, and by Debian.
+//! Unmanaged PostgreSQL servers for adoption tests, created by `initdb` or Debian's
+//! `pg_createcluster`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -6,10 +7,11 @@ use std::process::Command;
 use quorate_harness::{Cluster, Node, postgres_program};
 
 const INSTALL: &str = "pg_createcluster, of the package postgresql-common";
-/// How names of test clusters begin.
+/// Name prefix of test clusters.
 const PREFIX: &str = "quoratetest";
 
-/// Runs a program of PostgreSQL as its user, who gets to Debian's TLS key by a group.
+/// Runs a PostgreSQL program as the `postgres` user, with the groups needed to read Debian's TLS
+/// key.
 pub fn postgres(program: &str, arguments: &[&str]) -> String {
     let mut command = Command::new("setpriv");
     command.args(["--reuid=postgres", "--regid=postgres", "--init-groups"]);
@@ -26,10 +28,10 @@ pub fn path(path: &Path) -> &str {
     path.to_str().expect("a path")
 }
 
-/// A server of somebody else, in a data directory that a node is to adopt.
+/// An unmanaged server in a data directory that a node will adopt.
 pub struct Old<'a> {
     node: &'a Node,
-    /// Directory of its socket, and of its log.
+    /// Directory of the server's socket and log.
     pub socket: String,
     debian: Option<&'a Debian>,
 }
@@ -45,7 +47,7 @@ impl<'a> Old<'a> {
         Old { node, socket: path(&socket).to_owned(), debian: None }
     }
 
-    /// Made by `initdb`, with settings and rules of its own.
+    /// Creates a server with `initdb`, with custom settings and HBA rules.
     pub fn make(cluster: &Cluster, node: &'a Node) -> Self {
         let old = Self::place(cluster, node);
         let dir = node.data_dir();
@@ -54,7 +56,7 @@ impl<'a> Old<'a> {
         old
     }
 
-    /// Made by `pg_createcluster`, with its configuration where Debian keeps it.
+    /// Creates a server with `pg_createcluster`, with its configuration in Debian's location.
     pub fn make_debian(cluster: &Cluster, node: &'a Node, debian: &'a Debian) -> Self {
         let old = Self { debian: Some(debian), ..Self::place(cluster, node) };
         let (data, log) = (node.data_dir(), format!("{}/log", old.socket));
@@ -99,7 +101,7 @@ impl<'a> Old<'a> {
         self.end("fast");
     }
 
-    /// Ends it as `pg_ctl stop -m` does.
+    /// Stops the server with `pg_ctl stop -m`.
     pub fn end(&self, mode: &str) {
         postgres("pg_ctl", &["stop", "-w", "-s", "-m", mode, "-D", path(&self.node.data_dir())]);
     }
@@ -117,7 +119,7 @@ impl<'a> Old<'a> {
     }
 }
 
-/// Settings and rules of its own, in `dir`.
+/// Adds custom settings and HBA rules to the configuration in `dir`.
 fn configure(dir: &Path) {
     let append = |name: &str, more: &str| {
         let file = dir.join(name);
@@ -132,14 +134,14 @@ fn configure(dir: &Path) {
     append("pg_hba.conf", "host shop all 192.0.2.0/24 scram-sha-256\n");
 }
 
-/// A name among the clusters of Debian's `pg_createcluster` on this machine. Dropping it removes
-/// that cluster.
+/// A cluster name for Debian's `pg_createcluster` on this machine. Dropping it removes that
+/// cluster.
 pub struct Debian {
     name: String,
 }
 
 impl Debian {
-    /// A name that nobody has. What tests that were killed have left is removed.
+    /// Picks an unused name, and removes the clusters left by killed tests.
     pub fn new() -> Debian {
         for entry in std::fs::read_dir("/etc/postgresql/15").into_iter().flatten().flatten() {
             let name = entry.file_name().into_string().unwrap_or_default();
@@ -151,17 +153,17 @@ impl Debian {
         Debian { name: format!("{PREFIX}{}", std::process::id()) }
     }
 
-    /// Directory of its configuration.
+    /// Returns the configuration directory.
     pub fn dir(&self) -> PathBuf {
         Path::new("/etc/postgresql/15").join(&self.name)
     }
 
-    /// What says whether it may be started.
+    /// Returns the path of `start.conf`, which controls whether the cluster may start.
     pub fn start_conf(&self) -> PathBuf {
         self.dir().join("start.conf")
     }
 
-    /// What that says.
+    /// Returns the mode in `start.conf`.
     pub fn start_mode(&self) -> String {
         let text = std::fs::read_to_string(self.start_conf()).expect("start.conf");
         let said: Vec<&str> =
@@ -169,7 +171,7 @@ impl Debian {
         said.join(" ")
     }
 
-    /// Runs `pg_ctlcluster`. What it says where it fails; empty where it does not.
+    /// Runs `pg_ctlcluster`. Returns its error output, or an empty string on success.
     pub fn ctl(&self, action: &str) -> String {
         let mut command = Command::new("pg_ctlcluster");
         command.args(["--skip-systemctl-redirect", "15", &self.name, action]);
@@ -183,7 +185,7 @@ impl Drop for Debian {
     fn drop(&mut self) {
         if self.dir().exists() {
             let _ = Command::new("pg_dropcluster").args(["--stop", "15", &self.name]).output();
-            // It leaves what it has not made.
+            // `pg_dropcluster` leaves files that it did not create.
             let _ = std::fs::remove_dir_all(self.dir());
         }
     }

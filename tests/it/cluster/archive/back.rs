@@ -1,4 +1,4 @@
-//! The whole cluster is taken back to an earlier time, by the words of the manual.
+//! Tests that restore a whole cluster by running the commands in the manual.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,14 +7,15 @@ use quorate_harness::{Cluster, HEAL, Mode, Node, Options, restored, until};
 
 use super::store::Store;
 
-/// The commands of a section, block by block, each with its first line: where they are to be run.
+/// Returns the shell blocks of a manual section, each with its first line, which says where to run
+/// it.
 pub(super) fn blocks<'a>(manual: &'a str, heading: &str) -> Vec<(&'a str, Vec<&'a str>)> {
     let section = manual.split(heading).nth(1).expect("the section");
     let mut blocks = Vec::new();
     let mut block: Option<Vec<&str>> = None;
     for line in section.lines().take_while(|line| !line.starts_with('#') || line.starts_with("# "))
     {
-        // Those in a list are indented.
+        // Blocks in a list are indented.
         let line = line.strip_prefix("   ").unwrap_or(line);
         match (line, &mut block) {
             ("```sh", None) => block = Some(Vec::new()),
@@ -30,7 +31,7 @@ pub(super) fn blocks<'a>(manual: &'a str, heading: &str) -> Vec<(&'a str, Vec<&'
     blocks
 }
 
-/// The manual's words with the places of this test.
+/// Replaces the manual's example paths and time with those of this test.
 struct Places<'a> {
     store: &'a Store,
     node: &'a Node,
@@ -60,7 +61,7 @@ impl Places<'_> {
         text
     }
 
-    /// Runs commands as root, after the line that names the places.
+    /// Runs commands as root, preceded by the variable definitions in `names`.
     async fn shell(&self, names: &str, commands: &str) {
         let script = self.put_into(&format!("{names}\n{commands}"));
         let mut command = Command::new("timeout");
@@ -72,7 +73,7 @@ impl Places<'_> {
     }
 }
 
-/// A line that begins with `hactl`, without a terminal to ask at.
+/// Runs a `hactl` command line non-interactively.
 async fn hactl(cluster: &Cluster, line: &str) {
     let spec = cluster.dir().join("spec.toml");
     let line = line.replace("spec.toml", spec.to_str().expect("a path"));
@@ -99,7 +100,8 @@ pub(super) fn manual(page: &str) -> String {
     std::fs::read_to_string(manual).expect("the manual")
 }
 
-/// Runs blocks of the manual where they say. `names` is the line that names the places.
+/// Runs blocks of the manual on the nodes that they specify. `names` is the line that defines the
+/// path variables.
 async fn perform(
     cluster: &Cluster,
     store: &Store,
@@ -139,7 +141,7 @@ async fn perform(
             "on every node, as root" => {
                 for line in lines {
                     if line.starts_with("systemctl stop") {
-                        // The last one alone would wait for a leader.
+                        // Stop all at once: the last node alone would wait for a leader.
                         let [a, b, c] = &cluster.nodes[..] else { panic!("three nodes") };
                         tokio::join!(a.stop(), b.stop(), c.stop());
                         continue;

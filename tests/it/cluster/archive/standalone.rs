@@ -1,4 +1,5 @@
-//! `hactl restore --into` on a machine without the node: the result is a standalone server, and can be adopted.
+//! Tests of `hactl restore --into` on a machine without the node. The result is a standalone server
+//! that can be adopted.
 
 use std::path::Path;
 

@@ -1,4 +1,5 @@
-//! An archive as PostgreSQL's manual has it, a base backup, and a server that is restored from both.
+//! Test fixture: a WAL archive as in the PostgreSQL manual, a base backup, and a server restored
+//! from both.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt;
@@ -7,7 +8,7 @@ use std::process::Command;
 
 use quorate_harness::{Cluster, HEAL, Outcome, postgres_program, restored, until, until_seen};
 
-/// Runs a program of PostgreSQL as its user; what it prints.
+/// Runs a PostgreSQL program as the `postgres` user and returns its output.
 fn postgres(program: &str, arguments: &[&str]) -> Result<String, String> {
     let mut command = restored::command_elsewhere("setpriv");
     command.args(["--reuid=postgres", "--regid=postgres", "--init-groups"]);
@@ -28,7 +29,7 @@ fn path(path: &Path) -> &str {
     path.to_str().expect("a path")
 }
 
-/// A directory that is the archive.
+/// A temporary directory that holds the WAL archive and base backup.
 pub struct Store {
     dir: tempfile::TempDir,
 }
@@ -65,7 +66,8 @@ impl Store {
         self.dir().join("base")
     }
 
-    /// The command is the one of the manual (section 26.3.1): it refuses a file that is there.
+    /// Returns the archive settings. The command is from the PostgreSQL manual (section 26.3.1) and
+    /// refuses to overwrite a file.
     pub fn parameters(&self) -> Vec<String> {
         let wal = self.wal();
         let wal = path(&wal);
@@ -75,7 +77,7 @@ impl Store {
         ]
     }
 
-    /// Takes the archive away: every attempt fails.
+    /// Makes the archive unavailable, so that every archive attempt fails.
     pub fn leave(&self) {
         std::fs::rename(self.wal(), self.dir().join("away")).expect("rename");
     }
@@ -95,13 +97,13 @@ impl Store {
         let primary = cluster.primary().await;
         let conn = cluster.superuser(primary.index).await;
         let major: u32 = conn.must("SHOW server_version_num").await.parse().expect("a number");
-        // Renamed in 15, when there was only one kind of backup left.
+        // PostgreSQL 15 renamed these functions when it removed exclusive backups.
         let (start, stop) = match major {
             150_000.. => ("pg_backup_start('base', true)", "pg_backup_stop()"),
             _ => ("pg_start_backup('base', true, false)", "pg_stop_backup(false)"),
         };
         conn.must(&format!("SELECT {start}")).await;
-        // A file that goes meanwhile is none of the backup.
+        // Ignore errors: a file that disappears during the copy is not needed in the backup.
         let data = primary.data_dir();
         drop(Command::new("cp").args(["-a", path(&data), path(&self.base())]).output());
         let label = conn.must(&format!("SELECT labelfile FROM {stop}")).await;
@@ -126,13 +128,14 @@ impl Store {
         assert!(chown.expect("chown").success());
     }
 
-    /// Waits until the archive has all that the primary has written, and what those before it owed.
+    /// Waits until the archive has all WAL of the primary, including the backlog of earlier
+    /// primaries.
     pub async fn archive_all(&self, cluster: &Cluster) {
         let primary = cluster.primary().await;
         let conn = cluster.superuser(primary.index).await;
         let last = conn.must("SELECT pg_walfile_name(pg_switch_wal())").await;
         let timeline = u32::from_str_radix(&last[..8], 16).expect("a timeline");
-        // A word of the primary before may come late, and until then not all has been handed over.
+        // The previous primary's report may arrive late, and the backfill is incomplete until then.
         let book = primary.member_dir().join("archive.json");
         until("all that was owed is handed over", HEAL, || async {
             let book = std::fs::read(&book).ok()?;
@@ -148,7 +151,7 @@ impl Store {
         until(&format!("{last} is archived, and nothing waits"), HEAL, all).await;
     }
 
-    /// Restores a plain server to the newest state. It has every row that was acknowledged.
+    /// Restores a plain server to the end of the WAL and checks that it has every acknowledged row.
     pub async fn restored(&self, cluster: &Cluster) {
         let (base, run) = (self.base(), self.run());
         let log = run.join("log");
@@ -179,7 +182,7 @@ impl Store {
     }
 }
 
-/// A server that ends with the test.
+/// Stops the restored server when dropped.
 struct Restored {
     base: String,
 }

@@ -1,4 +1,4 @@
-//! pgBackRest beside a cluster: it archives, takes the base backup, and gives a member its data.
+//! Tests of pgBackRest with a cluster: WAL archiving, base backups and reinitializing a member.
 
 use quorate_harness::{Cluster, HEAL, Options, SUPERUSER_PASSWORD, put, until};
 
@@ -28,7 +28,7 @@ async fn pgbackrest_takes_the_backups_and_makes_a_member() {
         run.display()
     );
     put(&store.dir().join("alone"), &settings, 0o644);
-    // It finds the primary among the members, on whichever of them it is run.
+    // List all members, so that pgBackRest finds the primary from any node.
     settings += "[main]\n";
     for (nth, node) in (1..).zip(&cluster.nodes) {
         let (data, socket, port) = (node.data_dir(), node.socket_dir(), node.sql().port);

@@ -1,7 +1,8 @@
-//! Members carry out what production's `reconcile` asks of them, as the agent's worker does.
+//! Executes the steps that production's `reconcile` chooses for a member, as the agent's worker
+//! does.
 //!
-//! A step is whole where the points between its parts are reached in other ways too: a crash after
-//! the record was written and before the effect is a step that a crash follows.
+//! A step is atomic if its intermediate states are reachable in other ways. For example, a crash
+//! between writing the record and its effect is modeled as the whole step followed by a crash.
 
 use quorate_domain::flushed::has_regressed;
 use quorate_domain::mutant::{Mutant, without};
@@ -15,7 +16,7 @@ use super::state::{Mark, Run, Sender, State};
 use super::world::{Label, Next, can_stream, connect_if_possible};
 use super::{oracle, tables};
 
-/// Carries a step out.
+/// Adds the successor states in which member `i` has executed `step`.
 pub fn act(next: &mut Next<'_>, i: usize, step: &Step) {
     let mut to = *next.from;
     match *step {
@@ -44,7 +45,7 @@ pub fn act(next: &mut Next<'_>, i: usize, step: &Step) {
             let member = &mut to.members[i];
             member.held = member.held.max(epoch);
             member.promised = member.promised.max(epoch);
-            // Nobody closes an epoch and opens it again: a renewal is acknowledged now or never.
+            // A closed epoch never reopens, so a renewal is acknowledged now or never.
             let leased = cluster.open && cluster.epoch == epoch && cluster.guard == member.guard;
             member.run = Run::Primary {
                 epoch,
@@ -72,7 +73,7 @@ pub fn act(next: &mut Next<'_>, i: usize, step: &Step) {
             next.add(Label::Member(i, "opens for writes"), to);
         }
         Step::HandOver(target) => {
-            // In order where the target is there, and killed where it is not.
+            // The stop is either clean, sending all WAL to a connected target, or a kill.
             let target = usize::from(target);
             if oracle::streams(&to, target, i) {
                 to.members[target].log =
@@ -101,7 +102,7 @@ pub fn act(next: &mut Next<'_>, i: usize, step: &Step) {
     }
 }
 
-/// A number for a new life of the guard: the least that nothing refers to.
+/// Returns the smallest guard incarnation number that nothing refers to.
 fn free_guard(next: &Next<'_>, i: usize) -> u8 {
     let member = &next.from.members[i];
     let cluster = next.tables.cluster(next.from.cluster);
@@ -111,18 +112,18 @@ fn free_guard(next: &Next<'_>, i: usize) -> u8 {
     (1..).find(|n| ![granted, told, viewed, member.guard].contains(n)).unwrap_or(u8::MAX)
 }
 
-/// Whether the data counts in quorums.
+/// Checks whether data with this mark counts in quorums.
 fn counts(mark: Mark) -> bool {
     mark == Mark::Intact || without(Mutant::ReplacedCounts)
 }
 
-/// The promise is recorded, the standby sealed, and its position told.
+/// Records the promise, seals the standby and reports its LSN.
 fn seal(next: &mut Next<'_>, to: &mut State, i: usize, promise: u8) {
     let member = &mut to.members[i];
     member.promised = member.promised.max(promise);
     member.run = Run::Sealed { promise };
     if member.log.epoch() > member.promised {
-        // WAL of an epoch that it never promised: nothing of it is trusted.
+        // The member has WAL of an epoch that it never promised, so none of its data is trusted.
         member.stop();
         (member.mark, member.held) = (Mark::Replacing, 0);
         return;
@@ -180,7 +181,8 @@ fn promote(next: &mut Next<'_>, mut to: State, i: usize, epoch: u8, config: u16)
     next.add(Label::Numbered(i, "promotes to", number), to);
 }
 
-/// Writes the newest configuration; or, where it is written, takes the barrier if that is possible.
+/// Writes the newest synchronous configuration or, if it is already written, tries to pass the
+/// barrier.
 fn confirm(next: &mut Next<'_>, mut to: State, i: usize, config: u16, list: u16) {
     if to.members[i].config != config {
         to.members[i].config = config;
@@ -216,7 +218,7 @@ fn confirm(next: &mut Next<'_>, mut to: State, i: usize, config: u16, list: u16)
     next.add(Label::Member(i, "has confirmed the newest configuration by a barrier"), to);
 }
 
-/// Stops, and replaces the data by what the primary has; or is interrupted half-way.
+/// Stops the member and rewinds or clones its data, possibly with an interruption halfway.
 fn replace(next: &mut Next<'_>, i: usize, epoch: u8, source: usize, rewind: bool) {
     let anybody = next.bounds.cascade && !rewind;
     for from in 0..next.bounds.members {
@@ -237,7 +239,7 @@ fn replace(next: &mut Next<'_>, i: usize, epoch: u8, source: usize, rewind: bool
             let mut half = to;
             half.faults += 1;
             half.members[i].mark = Mark::Replacing;
-            // What lies there is worth nothing; the beginning of the log may be readable.
+            // The partial data is worthless, but the start of the WAL may be readable.
             half.members[i].log = data.log.prefix(1);
             next.add_fault(Label::Member(i, "is interrupted while it replaces its data"), half);
         }
@@ -252,7 +254,7 @@ fn replace(next: &mut Next<'_>, i: usize, epoch: u8, source: usize, rewind: bool
     }
 }
 
-/// What both logs begin with.
+/// Returns the longest common prefix of two WALs.
 fn common(own: Log, other: Log) -> Log {
     let len = (0..=own.len().min(other.len()))
         .rev()
@@ -261,9 +263,9 @@ fn common(own: Log, other: Log) -> Log {
     own.prefix(len)
 }
 
-/// A copy counts once it has flushed past a position that the primary had after it ended. To ask
-/// and to have got there at one moment leaves nothing out: the standby could have streamed up to
-/// the position before the primary went on.
+/// A copy counts once it has flushed past an LSN that the primary had after the copy finished.
+/// Querying that LSN and reaching it in one step loses no behavior: the standby could have streamed
+/// up to it before the primary continued.
 fn prove(next: &mut Next<'_>, mut to: State, i: usize) {
     let Run::Following { epoch, source } = to.members[i].run else { return };
     let primary = to.members[usize::from(source)];

@@ -1,5 +1,5 @@
-//! What may be agreed on next: every change that production could propose, and more, each through
-//! production's `apply`.
+//! Enumerates the changes that can be committed next: a superset of what production could propose,
+//! each checked by production's `apply`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,42 +19,42 @@ use super::log::Log;
 use super::state::Id;
 use super::tables::{SYSTEM, TERM, Tables, cluster_name, epoch, small};
 
-/// A proposal that was accepted.
+/// A proposal that `apply` accepted.
 #[derive(Debug, Clone)]
 pub struct Proposal {
-    /// For a reader.
+    /// Description for traces.
     pub text: Arc<str>,
-    /// What is agreed after it.
+    /// Resulting cluster state.
     pub to: Id,
-    /// What it counts against.
     pub kind: Kind,
 }
 
-/// What a proposal counts against in the bounds.
+/// Kind of proposal, which determines the bound that it counts against.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// The end of an epoch, whoever holds it.
+    /// Closes an epoch, whichever member holds it.
     Close,
-    /// A step that production takes by itself.
+    /// A step that production takes automatically.
     Step,
     /// A change of the synchronous configuration.
     Change,
-    /// An operation.
+    /// An operator's operation.
     Operation,
 }
 
-/// What the leader was told of, and what the bounds still allow.
+/// Input for enumerating proposals: the reports that the leader received, and what the bounds still
+/// allow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Told {
-    /// The agreed state.
+    /// Committed cluster state.
     pub cluster: Id,
-    /// The log of the holder when it was promoted.
+    /// WAL of the epoch's holder at its promotion.
     pub promotion: Log,
-    /// The list that its barrier confirmed.
+    /// List of configurations that the holder's barrier confirmed.
     pub confirmed: Id,
-    /// Sealed positions.
+    /// Seal evidence of each member.
     pub evidence: [Id; MEMBERS_MAX],
-    /// Who streams from the holder, and counts.
+    /// Whether each member streams from the holder and counts in quorums.
     pub streaming: [bool; MEMBERS_MAX],
     /// Whether a change of the synchronous configuration may begin.
     pub may_change: bool,
@@ -63,7 +63,8 @@ pub struct Told {
 }
 
 impl Tables {
-    /// The cluster at its beginning: its first member has made the data, and nobody has led it.
+    /// Returns the initial cluster state: the first member has bootstrapped, and no epoch has been
+    /// granted since.
     pub fn initial(&mut self) -> Id {
         let spec = ClusterSpec {
             synchronous: SynchronousMode::Quorum,
@@ -91,7 +92,7 @@ impl Tables {
         self.cluster_id(control, false)
     }
 
-    /// What is agreed after `change`; `None` where it is refused or changes nothing that counts.
+    /// Returns the state after `change`, or `None` if it is rejected or changes nothing relevant.
     pub fn apply(&mut self, id: Id, change: Change) -> Option<Id> {
         let before = &self.cluster(id).control;
         let mut after = before.clone();
@@ -104,7 +105,7 @@ impl Tables {
         (to != id).then_some(to)
     }
 
-    /// Every proposal that changes something: what production would propose, and more.
+    /// Returns all proposals that change the state, a superset of what production would propose.
     pub fn proposals(&mut self, told: Told) -> Arc<Vec<Proposal>> {
         if let Some(known) = self.proposals.get(&told) {
             return known.clone();
@@ -149,7 +150,7 @@ impl Tables {
         if promotion != Log::default() {
             let mut lineage = promotion.lineage();
             if let Some(last) = lineage.0.last_mut() {
-                // The same, unless a promotion takes any number.
+                // This changes nothing unless a promotion may choose any timeline ID.
                 last.epoch = expect_epoch;
             }
             let change = Change::RecordPromotion { expect_epoch, guard: guard.clone(), lineage };
@@ -186,8 +187,9 @@ impl Tables {
         }
     }
 
-    /// Whether production could ask for this change: whoever streams and counts is added, whoever
-    /// is gone is taken out; and before the activation whoever answers, where too few stream.
+    /// Checks whether production could propose this change. It adds members that stream and count,
+    /// and removes those that are gone. Before activation, it adds responsive members only if too
+    /// few stream.
     fn planned(
         &self,
         current: &SyncConfig,
@@ -207,7 +209,7 @@ impl Tables {
         }
     }
 
-    /// The configurations that may be asked for.
+    /// Returns the synchronous configurations that may be proposed.
     fn choices(&self, primary: usize, epoch: Epoch) -> Vec<SyncConfig> {
         let others: Vec<&MemberName> =
             self.names.iter().enumerate().filter(|(i, _)| *i != primary).map(|(_, n)| n).collect();
@@ -226,10 +228,11 @@ impl Tables {
         sets.into_iter().map(config).collect()
     }
 
-    /// Grants on every part of the evidence: any of it may have come too late.
+    /// Proposes grants for every subset of the evidence, since any report may have arrived too
+    /// late.
     fn grants(&mut self, id: Id, told: [Id; MEMBERS_MAX], out: &mut Vec<Proposal>) {
         let (tenure, expect_syncs, next_sync) = self.tenure(id);
-        // Nobody has led the first epoch.
+        // The first epoch never had a primary.
         let basis = match self.bounds.early && tenure.epoch > Epoch(1) {
             true => Basis::Sealed,
             false => Basis::Expired { term: TERM },
@@ -242,14 +245,14 @@ impl Tables {
                 .filter(|(bit, _)| part & (1 << bit) != 0)
                 .map(|(_, i)| self.evidence[usize::from(told[*i])].clone())
                 .collect();
-            // Whoever is not the best is refused, so each is tried.
+            // Try every candidate: `apply` rejects all but the best.
             for best in evidence.clone() {
                 let member = self.member(&best.member);
                 let here = evidence.iter().map(|s| &s.member).filter(|m| **m != best.member);
                 let here: BTreeSet<MemberName> = here.cloned().collect();
                 for mut sync in self.choices(member, tenure.epoch.next()) {
                     sync.seq = next_sync;
-                    // Those who are there to confirm it, else everybody.
+                    // Production picks the other sealed members, or all standbys if there are none.
                     let all = self.bounds.members - 1;
                     let planned =
                         sync.members == here || here.is_empty() && sync.members.len() == all;

@@ -1,5 +1,5 @@
-//! What a member does next: production's `reconcile`, asked with what production's types say of the
-//! member.
+//! Chooses a member's next step by converting its model state to production types and calling
+//! `reconcile`.
 
 use quorate_domain::desired::{Desired, FollowDuty};
 use quorate_domain::lease::HolderLease;
@@ -12,43 +12,42 @@ use super::log::Log;
 use super::state::{Id, Mark, Member, Run};
 use super::tables::{SYSTEM, Tables, cluster_name, epoch, guard_id, small};
 
-/// What a member does next, by the production's word.
+/// Next step of a member, as chosen by production's `reconcile`.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Step {
-    /// Nothing.
     Nothing,
     /// End the epoch.
     End,
-    /// Record that an epoch is never run.
+    /// Record that the member will never run this epoch.
     Disown(u8),
-    /// Start sealed.
+    /// Start sealed, with this promise.
     StartSealed(u8),
-    /// Seal.
+    /// Seal with this promise.
     Seal(u8),
-    /// Accept the grant.
+    /// Accept the grant of this epoch.
     Accept(u8),
-    /// Promote with this configuration.
+    /// Promote to this epoch with this synchronous configuration.
     Promote(u8, Id),
-    /// Run with the last of the list, and confirm it.
+    /// Apply the newest configuration of the list, and confirm the list with a barrier.
     Confirm(Id, Id),
     /// Open for writes, with this configuration.
     Open(Id),
-    /// Stop in order, for that member.
+    /// Shut down cleanly for a switchover to this member.
     HandOver(u8),
-    /// Follow that member in that epoch.
+    /// Follow the primary: epoch and source member.
     Follow(u8, u8),
-    /// Start as a follower.
+    /// Start as a standby: epoch and source member.
     StartFollowing(u8, u8),
-    /// Rewind.
+    /// Rewind: epoch and source member.
     Rewind(u8, u8),
-    /// Copy.
+    /// Clone: epoch and source member.
     Clone(u8, u8),
-    /// Nothing, but a copy may be proven.
+    /// No action, but a copy may be proven to have caught up.
     Care,
 }
 
 impl Tables {
-    /// What a member does next.
+    /// Returns the member's next step, with caching.
     pub fn step(&mut self, i: usize, member: &Member) -> Step {
         let mut key = *member;
         (key.evidence, key.config, key.senders, key.followed) = (0, 0, Default::default(), 0);
@@ -117,7 +116,7 @@ impl Tables {
                 (Desired::Follow(_), Run::Following { .. }, Mark::Copied(_)) => Step::Care,
                 _ => Step::Nothing,
             },
-            // No operator of the model restarts, removes or adopts anybody.
+            // The model has no operator commands that restart, remove or adopt a member.
             Action::Initialise
             | Action::ProveEnd
             | Action::Restart

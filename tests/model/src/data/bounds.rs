@@ -1,62 +1,62 @@
-//! What is explored: how far, with which faults, and which rule of a member is left out.
+//! Bounds of a data model exploration: its size, the enabled faults and the disabled member rule.
 
-/// Most members of a model.
+/// Maximum number of members in a model.
 pub const MEMBERS_MAX: usize = 3;
 
-/// Which synchronous configurations may be asked for.
+/// Synchronous configurations that may be proposed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Choice {
     /// All other members.
     Others,
-    /// For grants what production would ask for; for changes every set.
+    /// For grants, what production would propose. For changes, every subset.
     Planned,
-    /// Every set of other members but none.
+    /// Every nonempty subset of the other members.
     Subsets,
-    /// Those, and waiting for nobody.
+    /// Every subset, including the empty one (asynchronous replication).
     WithAsync,
 }
 
-/// A rule that members, not the agreed state, keep: left out, one at a time.
+/// Mutant that disables one rule which members enforce locally, outside the committed state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Twist {
-    /// A promotion takes the next number that is free, as PostgreSQL does by itself.
+    /// A promotion takes the next free timeline ID, as PostgreSQL does by default.
     NextFreeTimeline,
     /// Having followed an epoch counts as holding a record of it.
     FollowedEpochCounts,
-    /// Synchronous names are written after the promotion.
+    /// Synchronous standby names are written after the promotion.
     NamesAfterPromotion,
     /// A barrier does not wait for walsenders to have the new setting.
     BarrierBeforeRefresh,
-    /// A promise is lost by a crash, and the first view after it may be an old one.
+    /// A crash loses the promise, and the first desired state after it may be stale.
     VolatilePromise,
-    /// The first view after a crash may be an old one.
+    /// The first desired state after a crash may be stale.
     OldViewAfterCrash,
-    /// PostgreSQL opens by itself after a crash.
+    /// PostgreSQL restarts automatically after a crash and accepts connections.
     ReopensAfterCrash,
 }
 
 /// The bounds of one exploration.
 #[derive(Debug, Clone, Copy)]
 pub struct Bounds {
-    /// Members: 1 to 3.
+    /// Number of members, 1 to 3.
     pub members: usize,
-    /// W.
+    /// Number of standbys that must acknowledge a commit (W).
     pub write_quorum: u32,
-    /// The first epoch granted is 2; this is the last.
+    /// Last epoch that may be granted. The first is 2.
     pub last_epoch: u8,
-    /// Writes.
+    /// Maximum number of writes.
     pub writes: u8,
-    /// Faults, all kinds together.
+    /// Maximum number of faults of all kinds.
     pub faults: u8,
-    /// Changes of the synchronous configuration, beside those that come with grants.
+    /// Maximum number of synchronous configuration changes, excluding those that come with grants.
     pub changes: u8,
-    /// Operations of the operator.
+    /// Maximum number of operator operations.
     pub operations: u8,
-    /// Which configurations a grant or a change may ask for.
+    /// Configurations that a grant or a change may propose.
     pub choice: Choice,
     /// Whether PostgreSQL, an agent or a node may crash.
     pub crash: bool,
-    /// Whether a data directory may be lost, the record beside it kept.
+    /// Whether a data directory may be lost while the member record survives.
     pub wipe: bool,
     /// Whether a machine may come back with neither data nor record.
     pub wipe_all: bool,
@@ -64,36 +64,38 @@ pub struct Bounds {
     pub interrupt: bool,
     /// Whether a member's WAL may become unreadable from some record on.
     pub damage: bool,
-    /// Whether a member may be reverted to an older data directory and record. The leader knows what it had flushed.
+    /// Whether a member may be reverted to an older data directory and record. The leader knows its
+    /// earlier flush LSN.
     pub revert: bool,
-    /// Whether a clone may acknowledge WAL in a standby's name. The leader hears of that from the primary.
+    /// Whether a clone may acknowledge WAL in a standby's name. The primary reports that LSN to the
+    /// leader.
     pub clone: bool,
-    /// Whether a member may be lost for good: it never does anything again.
+    /// Whether a member may be lost permanently.
     pub lose: bool,
-    /// Whether a connection may outlive its standby, and confirm late.
+    /// Whether a connection may outlive its standby and acknowledge late.
     pub half_open: bool,
     /// Whether promotions may fail, and sealed members may catch up from each other.
     pub catch_up: bool,
     /// Whether standbys may stream from each other, and be copied from each other.
     pub cascade: bool,
-    /// Whether a leader waits for those that a new primary waits for, as long as they are not lost
-    /// for good, before it lets it wait for others.
+    /// Whether the leader waits for a new primary's synchronous standbys, unless they are
+    /// permanently lost, before it replaces them.
     pub patient: bool,
-    /// Whether no active primary is asked for while a majority of the members is lost, or without
-    /// data that counts.
+    /// Whether an active primary is not required while a majority of members is lost or has no data
+    /// that counts.
     pub forgiving: bool,
-    /// So many of the writes are there at the beginning, on the first member alone.
+    /// Number of writes that initially exist only on the first member.
     pub ahead: u8,
-    /// Whether the cluster begins with data that nobody has led yet.
+    /// Whether the cluster starts right after bootstrap, before it has had a primary.
     pub fresh: bool,
-    /// Whether every epoch is granted early, on sealed standbys alone.
+    /// Whether every grant is an early failover, based only on sealed standbys.
     pub early: bool,
-    /// The rule of a member that is left out.
+    /// Disabled member rule, if any.
     pub twist: Option<Twist>,
 }
 
 impl Bounds {
-    /// Whether this rule is left out.
+    /// Checks whether this mutant is active.
     pub fn without(&self, twist: Twist) -> bool {
         self.twist == Some(twist)
     }

@@ -1,4 +1,4 @@
-//! What is explored, and what each exploration has to show.
+//! Exploration cases of the data model and their expected results.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,8 +9,8 @@ use super::bounds::{Bounds, Choice, Twist};
 use super::explore::{Case, Search};
 use crate::report::{self, Expected, Outcome, Scale};
 
-/// Three members that wait for one, no faults but those of clocks and messages: an epoch may be
-/// closed under a healthy primary, which goes on for ever where it does not hear of it.
+/// Three members with one synchronous standby, and only clock and message faults. An epoch may be
+/// closed under a healthy primary, which runs forever unless it learns of that.
 const BASE: Bounds = Bounds {
     members: 3,
     write_quorum: 1,
@@ -39,27 +39,27 @@ const BASE: Bounds = Bounds {
     twist: None,
 };
 
-/// The same up to one epoch more.
+/// The base case with one more epoch.
 const LONG: Bounds = Bounds { last_epoch: 4, ..BASE };
 
 /// With changes of the synchronous configuration, to any set of members.
 const CHANGES: Bounds = Bounds { changes: 1, choice: Choice::Subsets, ..BASE };
 
-/// One member may be lost for good, and a leader takes the time that it needs.
+/// One member may be lost permanently, and the leader waits for the others as long as necessary.
 const LOSES: Bounds =
     Bounds { faults: 1, lose: true, changes: 1, choice: Choice::Planned, patient: true, ..BASE };
 
-/// One member may lose its data, and one may be lost for good. No primary is asked for while a
+/// One member may lose its data, and one may be lost permanently. No primary is required while a
 /// majority has no data that counts.
 const REPLACED: Bounds = Bounds { faults: 2, lose: true, wipe: true, forgiving: true, ..BASE };
 
-/// Epochs begin while the primary of the one before runs on, for ever where it hears of nothing.
+/// An epoch begins while the previous primary still runs, forever unless it learns of that.
 const EARLY: Bounds = Bounds { early: true, ..CHANGES };
 
 /// One member may lack WAL that was acknowledged in its name.
 const SHORT: Bounds = Bounds { faults: 1, damage: true, revert: true, clone: true, ..BASE };
 
-/// Most states that one exploration may take: beyond that the bounds are wrong.
+/// Maximum number of states per exploration. Exceeding it means that the bounds are wrong.
 const STATES_MAX: usize = 40_000_000;
 
 fn case(name: &'static str, search: Search, bounds: Bounds) -> Case {
@@ -256,7 +256,8 @@ fn mutants() -> Vec<Case> {
     ]
 }
 
-/// The protocol as it stands: every property has to hold. Two explorations at a time.
+/// Checks the unmodified protocol, in which every property must hold. Runs two explorations at a
+/// time.
 pub fn run(scale: Scale) -> Vec<Outcome> {
     let cases = match scale {
         Scale::Quick => quick(),
@@ -280,11 +281,11 @@ pub fn run(scale: Scale) -> Vec<Outcome> {
     outcomes.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
-/// The protocol without one of its rules at a time: each has to have a counterexample.
+/// Checks the protocol with one rule disabled at a time. Each mutant must have a counterexample.
 pub fn mutations(_: Scale) -> Vec<Outcome> {
     let cases = mutants().into_iter().filter(|c| report::wanted(c.name));
     let explore = |case: Case| {
-        // One at a time: the switch is the whole process's.
+        // Run one at a time, because the mutant switch is process-wide.
         mutant::leave_out(case.mutant);
         let outcome = case.explore();
         mutant::leave_out(None);

@@ -1,6 +1,6 @@
-//! Catch-up between sealed members, as production's `catch_up::is_possible` allows it.
+//! Models catch-up between sealed members, wherever production's `catch_up::is_possible` allows it.
 //!
-//! The leader's order is left out: any member may catch up from any other, for whatever reason. That
+//! The leader's order is not modeled: any member may catch up from any other, for any reason. That
 //! covers every failed promotion, readiness check and full disk that could cause an order.
 
 use quorate_domain::catch_up::is_possible;
@@ -8,7 +8,8 @@ use quorate_domain::catch_up::is_possible;
 use super::state::{Mark, Run, State};
 use super::world::{Label, Next};
 
-/// Member `i` fetches some or all of the WAL that it lacks. The leader may or may not hear of it.
+/// Member `i` fetches some or all of the WAL that it lacks, with or without reporting it to the
+/// leader.
 pub fn catch_up(next: &mut Next<'_>, i: usize) {
     let from = *next.from;
     let own = from.members[i];

@@ -1,4 +1,4 @@
-//! Breadth-first exploration with stateright, and the search for states that never heal.
+//! Breadth-first exploration with stateright, and a liveness search for states that cannot recover.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -12,7 +12,7 @@ use super::state::{Bad, State};
 use super::world::{Label, World};
 use crate::report::{Expected, Found, Outcome};
 
-/// A step together with the state that it leads to.
+/// A labeled transition and its target state.
 #[derive(Clone, PartialEq)]
 pub struct Taken {
     label: Label,
@@ -57,10 +57,10 @@ impl Model for World {
     }
 }
 
-/// What is searched for.
+/// Kind of counterexample to search for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Search {
-    /// A state in which a property is broken.
+    /// A state that violates a safety property.
     Broken,
     /// A state from which no active primary can be reached without a further fault.
     Stuck,
@@ -69,22 +69,19 @@ pub enum Search {
 /// One exploration.
 #[derive(Debug, Clone)]
 pub struct Case {
-    /// Its name, unique in the program.
+    /// Name, unique within the program.
     pub name: &'static str,
-    /// What is searched for.
     pub search: Search,
-    /// Where.
     pub bounds: Bounds,
-    /// The rule of the domain that is left out. Whoever explores the case leaves it out.
+    /// Domain rule to disable. The caller of `explore` must disable it.
     pub mutant: Option<Mutant>,
-    /// What it has to show.
     pub expected: Expected,
-    /// The search is given up after so many states.
+    /// Number of states after which the search is aborted.
     pub states_max: usize,
 }
 
 impl Case {
-    /// Explores everything within the bounds, or until something is found.
+    /// Explores all states within the bounds, stopping at the first counterexample.
     pub fn explore(&self) -> Outcome {
         let begun = clock();
         let outcome = match self.search {
@@ -100,9 +97,9 @@ impl Case {
         Outcome { name, expected, found, states, depth, complete, seconds: 0.0 }
     }
 
-    // One thread: it finds the shortest counterexample.
+    // Runs on one thread, so that it finds the shortest counterexample.
     fn search_broken(&self) -> Outcome {
-        // Counted are states as often as they are met, many times each.
+        // The checker counts every visit, and each state is visited many times.
         let met_max = self.states_max.saturating_mul(10);
         let checker = World::new(self.bounds)
             .checker()
@@ -146,7 +143,7 @@ impl Case {
                 }
             }
         }
-        // What was not looked into may heal.
+        // Unexplored states are assumed to recover.
         for (at, _) in waiting {
             graph.good[at as usize] = true;
         }
@@ -158,17 +155,18 @@ impl Case {
     }
 }
 
-/// Every state that was reached, by number.
+/// Graph of all reached states, by index.
 #[derive(Default)]
 struct Graph {
     ids: BTreeMap<u64, u32>,
-    /// From which state each was reached first, and as which of its successors.
+    /// For each state: the state it was first reached from, and its index among that state's
+    /// successors.
     reached: Vec<(u32, u16)>,
     depths: Vec<u8>,
     depth: usize,
-    /// Which are healed, or at the bounds.
+    /// Whether each state has recovered or is at the bounds.
     good: Vec<bool>,
-    /// Steps without a fault: to, from.
+    /// Fault-free transitions as (to, from).
     edges: Vec<(u32, u32)>,
 }
 
@@ -188,7 +186,7 @@ impl Graph {
         id
     }
 
-    /// The first state from which no good one can be reached.
+    /// Returns the first state from which no good state is reachable.
     fn stuck(&mut self) -> Option<u32> {
         self.edges.sort_unstable();
         let numbers = 0..self.reached.len() as u32;
@@ -225,7 +223,7 @@ impl Graph {
     }
 }
 
-// How long a search took is shown to a reader, and decides nothing.
+// The duration of a search is only displayed and does not affect the result.
 #[allow(clippy::disallowed_methods)]
 fn clock() -> Instant {
     Instant::now()

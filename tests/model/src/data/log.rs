@@ -1,26 +1,26 @@
-//! A write-ahead log of at most eight records, in one number.
+//! Model of a WAL with at most eight records, packed into one integer.
 //!
-//! A record is a byte: the epoch that wrote it, and what it is. Positions are numbers of records.
+//! A record is one byte that holds its epoch and its write number. An LSN is a count of records.
 
 use std::fmt;
 
 use quorate_domain::lineage::{Entry, Lineage};
 use quorate_types::{Epoch, Lsn};
 
-/// The log of one member: byte `i` is record `i`, and no record is zero.
+/// WAL of one member. Byte `i` is record `i`, and no record is zero.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Log(u64);
 
-/// Most records of a log.
+/// Maximum number of records in a WAL.
 pub const RECORDS_MAX: u8 = 8;
 
 impl Log {
-    /// The log of a fresh data directory.
+    /// Returns the WAL of a freshly initialized data directory.
     pub fn initial() -> Self {
         Log::default().with_start(1)
     }
 
-    /// Number of records: the end of the log.
+    /// Returns the number of records, which is the end LSN.
     pub fn len(self) -> u8 {
         (u64::BITS - self.0.leading_zeros()).div_ceil(8) as u8
     }
@@ -35,12 +35,12 @@ impl Log {
         Log(self.0 | u64::from(record) << (8 * len))
     }
 
-    /// This log with the first record of an epoch.
+    /// Appends the first record of an epoch.
     pub fn with_start(self, epoch: u8) -> Self {
         self.with(epoch << 4)
     }
 
-    /// This log with a write of an epoch. Writes are numbered from 1.
+    /// Appends a write in an epoch. Writes are numbered from 1.
     pub fn with_write(self, epoch: u8, write: u8) -> Self {
         self.with(epoch << 4 | write)
     }
@@ -50,15 +50,15 @@ impl Log {
         if len >= RECORDS_MAX { self } else { Log(self.0 & ((1 << (8 * len)) - 1)) }
     }
 
-    /// This log continued by what `source` has from there on, up to `len`: what PostgreSQL does
-    /// once it has taken this log for a prefix, whether it is one or not.
+    /// Appends the records of `source` from this WAL's end up to `len`. PostgreSQL does this once
+    /// it takes this WAL for a prefix, whether or not it is one.
     pub fn continued(self, source: Log, len: u8) -> Self {
         let own = self.prefix(self.len()).0;
         let shared = source.prefix(self.len()).0;
         Log(own | (source.prefix(len).0 & !shared))
     }
 
-    /// The epoch of the last record; 0 of an empty log.
+    /// Returns the epoch of the last record, or 0 if the WAL is empty.
     pub fn epoch(self) -> u8 {
         match self.len() {
             0 => 0,
@@ -66,20 +66,20 @@ impl Log {
         }
     }
 
-    /// The writes in it, one bit each.
+    /// Returns the writes as a bit mask.
     pub fn writes(self) -> u8 {
         let write = |at: u8| self.get(at) & 0xF;
         (0..self.len()).map(write).filter(|w| *w > 0).fold(0, |mask, w| mask | 1 << (w - 1))
     }
 
-    /// The writes of `epoch` before position `len`, one bit each.
+    /// Returns the writes of `epoch` before LSN `len` as a bit mask.
     pub fn writes_of(self, epoch: u8, len: u8) -> u8 {
         let records = (0..len.min(self.len())).map(|at| self.get(at));
         let own = records.filter(|r| r >> 4 == epoch && r & 0xF > 0);
         own.fold(0, |mask, r| mask | 1 << ((r & 0xF) - 1))
     }
 
-    /// Where each epoch begins.
+    /// Returns the start LSN of each epoch.
     pub fn lineage(self) -> Lineage {
         let mut entries: Vec<Entry> = Vec::new();
         for at in 0..self.len() {
@@ -91,8 +91,8 @@ impl Log {
         Lineage(entries)
     }
 
-    /// Whether two logs have, at some position, a record of one epoch and different histories up to
-    /// it: two members wrote one timeline.
+    /// Checks whether two members wrote the same timeline: both WALs have a record of the same
+    /// epoch at some LSN, but differ up to it.
     pub fn forks_from(self, other: Log) -> bool {
         let both = self.len().min(other.len());
         let Some(last) = (0..both).rev().find(|at| self.get(*at) >> 4 == other.get(*at) >> 4)

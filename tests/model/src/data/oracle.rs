@@ -1,4 +1,4 @@
-//! What was promised to clients, and whether it is kept; and the one form of each state.
+//! Normalizes states, and checks that the guarantees given to clients hold.
 
 use quorate_domain::mutant::{Mutant, without};
 
@@ -7,7 +7,7 @@ use super::log::Log;
 use super::state::{Bad, Run, Sender, State};
 use super::tables::Tables;
 
-/// Whether `standby` is connected to `primary` and takes its WAL.
+/// Checks whether `standby` is connected to `primary` and receives its WAL.
 pub fn streams(s: &State, standby: usize, primary: usize) -> bool {
     let member = &s.members[standby];
     let connected = s.members[primary].senders[standby].config != 0;
@@ -21,7 +21,7 @@ pub fn streams(s: &State, standby: usize, primary: usize) -> bool {
     connected && takes
 }
 
-/// Brings a state to its one form, and judges it.
+/// Brings a state into canonical form and checks it for violations.
 pub fn settle(bounds: &Bounds, tables: &mut Tables, s: &mut State) {
     drop_senders(bounds, s);
     acknowledge(bounds, tables, s);
@@ -41,8 +41,8 @@ fn drop_senders(bounds: &Bounds, s: &mut State) {
     }
 }
 
-/// Every write that PostgreSQL would acknowledge is acknowledged at once. A walsender takes W from
-/// its own setting, and whether the others count from what each of them says of itself.
+/// Immediately acknowledges every write that PostgreSQL would acknowledge. Each walsender takes W
+/// from its own setting, and every walsender's own setting decides whether it counts.
 pub fn acknowledge(bounds: &Bounds, tables: &Tables, s: &mut State) {
     for p in 0..bounds.members {
         let primary = s.members[p];
@@ -82,7 +82,7 @@ pub fn acknowledge(bounds: &Bounds, tables: &Tables, s: &mut State) {
     }
 }
 
-/// What cannot decide anything any more is forgotten.
+/// Clears fields that can no longer affect any decision.
 fn forget(tables: &Tables, s: &mut State) {
     let cluster = tables.cluster(s.cluster);
     if !cluster.open || cluster.promoted || cluster.active {
@@ -101,7 +101,7 @@ fn forget(tables: &Tables, s: &mut State) {
         if member.ended < member.promised {
             member.ended = 0;
         }
-        // No configuration of that epoch or an older one is in force, nor can be again.
+        // No configuration of that epoch or an older one is in force, or ever can be again.
         if member.held < cluster.oldest_sync
             && member.held < cluster.epoch
             && !matches!(member.run, Run::Primary { .. })
@@ -136,8 +136,8 @@ fn judge(tables: &Tables, s: &mut State) -> Bad {
     if s.seen & !has != 0 {
         return Bad::SeenLost;
     }
-    // A session reads what was there before the promotion; of what came after, what was
-    // acknowledged, which is remembered anyway.
+    // A session can read everything from before the promotion. Of later writes it reads only
+    // acknowledged ones, which are tracked anyway.
     s.seen |= has & !primary.log.writes_of(primary.log.epoch(), primary.log.len());
     Bad::No
 }

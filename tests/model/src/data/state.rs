@@ -1,119 +1,114 @@
-//! One state of the model: what is agreed, what each member is, and what the oracle remembers.
+//! One state of the data model: the committed cluster state, each member, and the oracle's
+//! bookkeeping.
 //!
-//! Small and flat, since millions of them are kept. Whatever is decided by production code is
-//! decided on the production types that `tables` makes of it.
+//! It is small and flat because millions are stored. Production code works on production types,
+//! which the intern tables derive from it.
 
 use std::fmt;
 
 use super::bounds::MEMBERS_MAX;
 use super::log::Log;
 
-/// Number of an agreed state, a synchronous configuration, a list of them, or a view: see `tables`.
+/// Index of an interned cluster state, synchronous configuration, configuration list or desired
+/// state.
 pub type Id = u16;
 
-/// What is known of a data directory.
+/// Condition of a data directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Mark {
-    /// Nothing unfinished.
+    /// No copy or rewind is unfinished.
     #[default]
     Intact,
-    /// A copy or a rewind was begun.
+    /// A copy or a rewind has started.
     Replacing,
-    /// It was copied from the primary of this epoch, and not proven since.
+    /// Copied from the primary of this epoch, and not yet proven to have caught up.
     Copied(u8),
 }
 
-/// What runs.
+/// State of a member's PostgreSQL.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Run {
-    /// Nothing.
     #[default]
     Down,
-    /// A sealed standby, its position known.
+    /// A sealed standby whose LSN is known.
     Sealed {
-        /// The promise that it was sealed for.
+        /// Epoch promised by the seal.
         promise: u8,
     },
-    /// A standby that follows.
+    /// A standby that follows a primary.
     Following {
-        /// The epoch.
         epoch: u8,
         /// The member at the primary's address.
         source: u8,
     },
-    /// A primary, or one on its way to be.
+    /// A primary, or a member that is becoming one.
     Primary {
-        /// The epoch.
         epoch: u8,
-        /// Whether a renewal was ever acknowledged: by a bad clock that lasts for ever.
+        /// Whether a renewal was ever acknowledged. With a bad clock, the lease then lasts forever.
         leased: bool,
-        /// Whether it is promoted.
         promoted: bool,
         /// Whether it is open for writes.
         open: bool,
-        /// The list of configurations that a barrier confirmed; 0 for none.
+        /// List of configurations that a barrier confirmed, or 0.
         confirmed: Id,
     },
 }
 
-/// The connection of a standby, as its primary sees it.
+/// A standby's walsender on the primary.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Sender {
-    /// The configuration that the walsender runs with; 0 where there is no walsender.
+    /// Configuration that the walsender runs with, or 0 if there is no walsender.
     pub config: Id,
-    /// The position that it has heard to be flushed; only kept where a connection may outlive its
-    /// standby, else it is the standby's own.
+    /// Flush LSN that the standby last reported. Tracked only if a connection may outlive its
+    /// standby; otherwise the standby's own LSN is used.
     pub flushed: u8,
 }
 
-/// One member.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Member {
-    /// Its log, flushed.
+    /// Flushed WAL.
     pub log: Log,
-    /// The promise on its disk.
+    /// Epoch promised on disk.
     pub promised: u8,
-    /// The epoch that it held, its data untouched since.
+    /// Epoch that the member held, if its data is untouched since.
     pub held: u8,
-    /// The epoch that it has ended.
+    /// Last epoch that the member has ended.
     pub ended: u8,
-    /// What is known of the data directory.
     pub mark: Mark,
     /// Whether there is a data directory.
     pub present: bool,
-    /// The life of the guard; 0 where none runs.
+    /// Incarnation of the guard, or 0 if none runs.
     pub guard: u8,
-    /// What runs.
     pub run: Run,
-    /// What it was last told to be; 0 for nothing yet.
+    /// Last desired state that the member received, or 0.
     pub view: Id,
-    /// What it last told the leader of its sealed position, as long as that can still count.
+    /// Last seal evidence reported to the leader, as long as it can still count.
     pub evidence: Id,
-    /// The configuration written for its walsenders; 0 for none.
+    /// Configuration written for the walsenders, or 0.
     pub config: Id,
-    /// Its walsenders.
+    /// Walsenders, indexed by standby.
     pub senders: [Sender; MEMBERS_MAX],
-    /// The last epoch that it followed; only kept where that counts.
+    /// Last epoch that the member followed. Tracked only for mutants that use it.
     pub followed: u8,
-    /// Whether a damaged record follows `log`, which its next seal finds.
+    /// Whether a damaged record follows `log`. The next seal detects it.
     pub unreadable: bool,
-    /// The epoch and LSN that the leader knows it to have flushed, kept only while that may be past `log`.
+    /// Highest flushed epoch and LSN known to the leader, tracked only while it may be past `log`.
     pub flush_mark: (u8, u8),
-    /// Whether it is gone for good.
+    /// Whether the member is permanently lost.
     pub lost: bool,
 }
 
-/// What went wrong.
+/// Violated safety property.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Bad {
-    /// Nothing.
+    /// No violation.
     #[default]
     No,
     /// An acknowledged write is missing.
     AcknowledgedLost,
-    /// A write that was seen is missing.
+    /// A write that a client could read is missing.
     SeenLost,
-    /// An invariant of the agreed state is broken.
+    /// An invariant of the committed state is violated.
     Invariant,
     /// Two members wrote one timeline.
     Fork,
@@ -122,37 +117,36 @@ pub enum Bad {
 /// One state of the model.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct State {
-    /// The agreed state.
+    /// Committed cluster state.
     pub cluster: Id,
-    /// The log of the open epoch's holder when it was promoted, reported; empty for none.
+    /// Reported WAL of the open epoch's holder at its promotion, or empty.
     pub told_promotion: Log,
-    /// The list that a barrier of the open epoch's holder confirmed, reported; 0 for none.
+    /// Reported configuration list that the barrier of the open epoch's holder confirmed, or 0.
     pub told_confirmed: Id,
-    /// The members.
     pub members: [Member; MEMBERS_MAX],
-    /// Writes made.
+    /// Number of writes so far.
     pub writes: u8,
-    /// Writes acknowledged, one bit each.
+    /// Bit mask of acknowledged writes.
     pub acknowledged: u8,
-    /// Writes that a session which was opened on an active primary can have read.
+    /// Bit mask of writes that a session on an active primary could have read.
     pub seen: u8,
-    /// Faults that happened.
+    /// Number of faults so far.
     pub faults: u8,
-    /// Changes of the synchronous configuration that were begun.
+    /// Number of synchronous configuration changes started.
     pub changes: u8,
-    /// Operations begun.
+    /// Number of operations started.
     pub operations: u8,
-    /// What went wrong, in this very state.
+    /// Violation in this state, if any.
     pub bad: Bad,
 }
 
-/// Name of member number `i`.
+/// Returns the name of member `i`.
 pub fn name(i: usize) -> char {
     char::from(b'a' + i as u8)
 }
 
 impl Member {
-    /// The epoch that it runs as a promoted primary.
+    /// Returns the epoch in which the member runs as a promoted primary.
     pub fn primary(&self) -> Option<u8> {
         match self.run {
             Run::Primary { epoch, promoted: true, .. } => Some(epoch),
@@ -160,7 +154,7 @@ impl Member {
         }
     }
 
-    /// The process tree is gone, and that is recorded.
+    /// Terminates the process tree and records that.
     pub fn stop(&mut self) {
         self.ended = self.ended.max(self.held);
         self.guard = 0;

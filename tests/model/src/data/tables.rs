@@ -1,7 +1,7 @@
-//! Everything of a state that is too large to be kept in it, once each, and what production code
-//! said of it, asked once each.
+//! Intern tables for values that are too large to store in each state, and caches of production
+//! code's results.
 //!
-//! The answers are pure functions of what is asked, so remembering them changes nothing but time.
+//! The results are pure functions of their inputs, so caching affects only speed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,40 +18,40 @@ use super::bounds::{Bounds, MEMBERS_MAX};
 use super::log::Log;
 use super::state::{Id, Member, name};
 
-/// The Raft term of everything: leases are another model's matter.
+/// The only Raft term. Terms and leases belong to the lease model.
 pub(super) const TERM: u64 = 1;
 pub(super) const SYSTEM: SystemId = SystemId(1);
 
-/// An agreed state, and what the model asks of it all the time.
+/// A committed cluster state, with its frequently used properties precomputed.
 #[derive(Debug, Clone)]
 pub struct Cluster {
     pub(super) control: ControlState,
     /// The highest granted epoch.
     pub epoch: u8,
-    /// Its holder.
+    /// Index of the member that holds the epoch.
     pub holder: usize,
-    /// The life of the guard that holds it.
+    /// Incarnation of the holder's guard.
     pub guard: u8,
-    /// Whether it is open.
+    /// Whether the epoch is open.
     pub open: bool,
-    /// Whether it was recorded as promoted.
+    /// Whether the promotion is recorded.
     pub promoted: bool,
-    /// Whether it is active.
+    /// Whether the epoch is active.
     pub active: bool,
     /// The oldest epoch of a synchronous configuration in force.
     pub oldest_sync: u8,
-    /// What each member is asked to be.
+    /// Desired state of each member.
     pub views: [Id; MEMBERS_MAX],
-    /// Whether an invariant is broken.
+    /// Whether an invariant is violated.
     pub broken: bool,
 }
 
-/// The tables of one exploration.
+/// Intern tables and caches of one exploration.
 #[derive(Debug)]
 pub struct Tables {
     pub(super) bounds: Bounds,
     pub(super) names: Vec<MemberName>,
-    /// What each member was told at the beginning of the exploration.
+    /// Desired state of each member at the start of the exploration.
     pub first_views: [Id; MEMBERS_MAX],
     clusters: Vec<Cluster>,
     cluster_ids: BTreeMap<Vec<u8>, Id>,
@@ -94,7 +94,8 @@ fn as_id(number: usize) -> Id {
 }
 
 impl Tables {
-    /// Tables with the values that a state can name without having met them: number 0 of each.
+    /// Creates the tables. Index 0 of each holds a placeholder that a state can refer to from the
+    /// start.
     pub fn new(bounds: &Bounds) -> Self {
         let names: Vec<MemberName> = (0..bounds.members)
             .map(|i| MemberName::new(name(i).to_string()).expect("a valid name"))
@@ -143,7 +144,7 @@ impl Tables {
         id
     }
 
-    /// The number of a sealed position.
+    /// Interns a member's seal evidence.
     pub fn evidence_id(
         &mut self,
         member: usize,
@@ -184,22 +185,22 @@ impl Tables {
         }
     }
 
-    /// The promise that a sealed position was reported with.
+    /// Returns the promised epoch in the given seal evidence.
     pub fn promise_of(&self, evidence: Id) -> u8 {
         small(self.evidence[usize::from(evidence)].promised)
     }
 
-    /// The life of the guard that a sealed position was reported of.
+    /// Returns the guard incarnation in the given seal evidence.
     pub fn guard_of(&self, evidence: Id) -> u8 {
         life_of(&self.evidence[usize::from(evidence)].guard)
     }
 
-    /// The number of a configuration that waits for nobody.
+    /// Interns the asynchronous configuration.
     pub fn asynchronous(&mut self) -> Id {
         self.config_id(&SyncConfig::asynchronous(Epoch(0), u64::MAX))
     }
 
-    /// W, and whether each member counts.
+    /// Returns W and whether each member counts.
     pub fn config(&self, id: Id) -> (usize, [bool; MEMBERS_MAX]) {
         let config = &self.configs[usize::from(id)];
         let mut members = [false; MEMBERS_MAX];
@@ -209,12 +210,11 @@ impl Tables {
         (config.w as usize, members)
     }
 
-    /// An agreed state.
     pub fn cluster(&self, id: Id) -> &Cluster {
         &self.clusters[usize::from(id)]
     }
 
-    /// The life of its own guard that a view names.
+    /// Returns the guard incarnation that a desired state names, or 0.
     pub fn guard_in_view(&self, view: Id) -> u8 {
         match &self.views[usize::from(view)] {
             Desired::Primary(duty) => life_of(&duty.guard),
@@ -222,8 +222,9 @@ impl Tables {
         }
     }
 
-    /// Takes out what decides nothing here: histories, numbers of events, wall-clock times, and
-    /// whether a stop is proven, since an expiry may be claimed at any time.
+    /// Interns a control state after clearing what is irrelevant here: histories, event numbers,
+    /// wall-clock times, and whether a stop is proven, since lease expiry may be claimed at any
+    /// time.
     pub(super) fn cluster_id(&mut self, mut control: ControlState, broken: bool) -> Id {
         for cluster in control.clusters.values_mut() {
             cluster.history.clear();

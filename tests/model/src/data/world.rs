@@ -1,5 +1,5 @@
-//! What can happen next in a state: proposals that are agreed on, steps of members, WAL that
-//! flows, clients that write, and faults.
+//! Transitions of the data model: committed proposals, member steps, WAL streaming, client writes
+//! and faults.
 
 use std::fmt;
 use std::sync::{Arc, Mutex};
@@ -15,16 +15,16 @@ use super::state::{Bad, Mark, Member, Run, Sender, State, name};
 use super::tables::{Cluster, Tables};
 use super::{act, oracle};
 
-/// What happened, for a reader.
+/// Description of a transition, for traces.
 #[derive(Clone, PartialEq)]
 pub enum Label {
-    /// A proposal was agreed on.
+    /// A proposal was committed.
     Agreed(Arc<str>),
-    /// A member did something.
+    /// An action of one member.
     Member(usize, &'static str),
-    /// A member did something with a number.
+    /// An action of one member, with a numeric argument.
     Numbered(usize, &'static str, u8),
-    /// A member did something with another.
+    /// An action that involves a second member.
     With(usize, &'static str, usize),
 }
 
@@ -39,28 +39,27 @@ impl fmt::Display for Label {
     }
 }
 
-/// The model: its bounds, and the tables that its states refer to.
+/// The data model: its bounds and the tables that its states refer to.
 pub struct World {
-    /// How far.
     pub bounds: Bounds,
-    /// What states refer to by number. One thread at a time.
+    /// Interned values that states refer to by index. Used by one thread at a time.
     pub tables: Mutex<Tables>,
     initial: State,
 }
 
-/// The states that can follow one, as they are found.
+/// Collects the successors of one state.
 pub struct Next<'a> {
     pub bounds: &'a Bounds,
     pub tables: &'a mut Tables,
     pub from: &'a State,
     pub found: Vec<(Label, State)>,
-    /// Whether what is found now is a fault.
+    /// Whether each successor is reached by a fault.
     pub faulty: Vec<bool>,
     fault: bool,
 }
 
 impl Next<'_> {
-    /// A state that follows, where it is another.
+    /// Adds a successor, unless it equals the current state or an earlier successor.
     pub fn add(&mut self, label: Label, mut state: State) {
         oracle::settle(self.bounds, self.tables, &mut state);
         if state != *self.from && self.found.iter().all(|(_, s)| *s != state) {
@@ -69,7 +68,7 @@ impl Next<'_> {
         }
     }
 
-    /// The same, by a fault.
+    /// Adds a successor that is reached by a fault.
     pub fn add_fault(&mut self, label: Label, state: State) {
         let fault = std::mem::replace(&mut self.fault, true);
         self.add(label, state);
@@ -78,12 +77,13 @@ impl Next<'_> {
 }
 
 impl World {
-    /// The model at its beginning.
+    /// Creates the model and its initial state.
     pub fn new(bounds: Bounds) -> Self {
         let mut tables = Tables::new(&bounds);
         let mut state = State { cluster: tables.initial(), ..State::default() };
         for (i, member) in state.members.iter_mut().enumerate().take(bounds.members) {
-            // The first has made the data, and nobody has led it; the others have copied it.
+            // The first member has bootstrapped but not yet been primary. The others have cloned
+            // it.
             member.log = Log::initial();
             member.present = true;
             (member.held, member.ended) = if i == 0 { (1, 1) } else { (0, 0) };
@@ -104,8 +104,8 @@ impl World {
         world
     }
 
-    /// The state in which the first member is active in epoch 2 and all others follow: reached by
-    /// the model's own steps.
+    /// Uses the model's own transitions to reach the state in which the first member is active in
+    /// epoch 2 and all others follow it.
     fn led(&self) -> State {
         let mut state = self.initial;
         let everybody = self.bounds.members;
@@ -129,7 +129,8 @@ impl World {
                 Label::With(..) => true,
             };
             let next = self.next(&state);
-            // With all that answer as evidence, so that the first configuration is the wished one.
+            // All responsive members serve as evidence, so that the first configuration is the
+            // intended one.
             let chosen = next.into_iter().filter(|(_, _, fault)| !fault).find(|(l, _, _)| calm(l));
             match chosen {
                 Some((_, to, _)) => state = to,
@@ -139,14 +140,13 @@ impl World {
         panic!("the beginning is not reached: {state:?}");
     }
 
-    /// The beginning, after a write of the first member that has gone nowhere yet.
+    /// Returns the initial state plus one unreplicated write on the first member.
     fn written(&self) -> State {
         let writes = |label: &Label| *label == Label::Member(0, "writes");
         let found = self.next(&self.initial).into_iter().find(|(label, _, _)| writes(label));
         found.map_or(self.initial, |(_, to, _)| to)
     }
 
-    /// The beginning.
     pub fn beginning(&self) -> State {
         self.initial
     }
@@ -155,7 +155,7 @@ impl World {
         self.tables.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
-    /// Whether a member is primary, open for writes, and everybody agrees.
+    /// Checks whether the holder of the active epoch is a primary that is open for writes.
     pub fn healed(&self, s: &State) -> bool {
         let tables = self.lock();
         let cluster = tables.cluster(s.cluster);
@@ -165,7 +165,8 @@ impl World {
         cluster.open && cluster.active && opened
     }
 
-    /// Whether the bounds allow no further epoch, or no further change where there were some.
+    /// Checks whether the bounds allow no further epoch, have run out of configuration changes, or
+    /// excuse a lost majority.
     pub fn at_the_bound(&self, s: &State) -> bool {
         let changed = self.bounds.changes > 0 && s.changes >= self.bounds.changes;
         let lost = |m: &&Member| m.lost || !m.present || m.mark != Mark::Intact;
@@ -174,7 +175,7 @@ impl World {
         changed || hopeless || self.lock().cluster(s.cluster).epoch >= self.bounds.last_epoch
     }
 
-    /// Every state that can follow, how, and whether that is a fault.
+    /// Returns every successor with its label and whether it is reached by a fault.
     pub fn next(&self, state: &State) -> Vec<(Label, State, bool)> {
         if state.bad != Bad::No {
             return Vec::new();
@@ -242,7 +243,7 @@ impl Next<'_> {
                 Kind::Operation => to.operations += 1,
                 Kind::Close | Kind::Step => {}
             }
-            // The end of an epoch that a healthy member holds is a fault of clocks or messages.
+            // Closing an epoch that a healthy member holds counts as a clock or message fault.
             let fault = self.fault;
             self.fault = fault || proposal.kind == Kind::Operation || self.healthy(proposal.kind);
             self.add(Label::Agreed(proposal.text.clone()), to);
@@ -294,7 +295,7 @@ impl Next<'_> {
         }
     }
 
-    /// A standby connects, and takes WAL.
+    /// A standby connects or receives WAL.
     fn stream(&mut self, i: usize, source: usize) {
         let s = *self.from;
         let (member, from) = (s.members[i], s.members[source]);
@@ -319,7 +320,7 @@ impl Next<'_> {
         }
     }
 
-    /// What happens on a primary by itself.
+    /// Adds a primary's own transitions: client writes and walsender changes.
     fn lead(&mut self, i: usize) {
         let s = *self.from;
         if s.writes < self.bounds.writes {
@@ -357,7 +358,7 @@ impl Next<'_> {
             if self.bounds.without(Twist::ReopensAfterCrash)
                 && let Run::Primary { epoch, promoted: true, open: true, .. } = member.run
             {
-                // It recovers by itself, and shows whatever it had written.
+                // PostgreSQL recovers automatically and exposes everything that it had written.
                 to.seen |= member.log.writes_of(epoch, member.log.len());
                 to.members[i].senders = Default::default();
             } else {
@@ -383,7 +384,7 @@ impl Next<'_> {
         }
         if self.bounds.wipe_all && (member.present || member.promised > 0) {
             let mut to = s;
-            // It knows nothing, and is told first what a quorum confirms.
+            // The member has no state, and first receives what a quorum confirms.
             let view = self.tables.cluster(s.cluster).views[i];
             let Member { evidence, .. } = member;
             to.members[i] = Member { view, evidence, ..Member::default() };
@@ -405,7 +406,7 @@ impl Next<'_> {
         }
     }
 
-    /// The faults after which member `i` lacks WAL that was acknowledged in its name.
+    /// Adds the faults after which member `i` lacks WAL that was acknowledged in its name.
     fn lose_wal(&mut self, i: usize, s: State) {
         let member = s.members[i];
         let cluster = self.tables.cluster(s.cluster);
@@ -440,12 +441,11 @@ impl Next<'_> {
     }
 
     fn first_view(&self, i: usize) -> u16 {
-        // Of the cluster at the beginning of the exploration.
         self.tables.first_views[i]
     }
 }
 
-/// Whether PostgreSQL takes the standby's log for a prefix of the source's.
+/// Checks whether PostgreSQL takes the standby's WAL for a prefix of the source's.
 pub fn can_stream(bounds: &Bounds, member: &Member, from: &Member) -> bool {
     let epoch = match member.run {
         Run::Following { epoch, .. } => epoch,
@@ -459,19 +459,19 @@ pub fn can_stream(bounds: &Bounds, member: &Member, from: &Member) -> bool {
     let own = member.log;
     let lsn = Lsn(u64::from(own.len()));
     let wal_epoch = Epoch(u64::from(own.epoch()));
-    // By numbers of timelines, which is all that it knows.
+    // PostgreSQL can only compare timeline IDs.
     let lineage = from.log.lineage();
     own.len() == 0 || lineage.relation_of(&own.lineage(), wal_epoch, lsn) == Relation::Prefix
 }
 
-/// A walsender for the standby, with the setting that is in force.
+/// Creates a walsender for the standby, with the primary's current setting.
 pub fn connect(bounds: &Bounds, s: &mut State, i: usize, source: usize) {
     let flushed = if bounds.half_open { s.members[i].log.len() } else { 0 };
     let config = s.members[source].config;
     s.members[source].senders[i] = Sender { config, flushed };
 }
 
-/// Connects where that is possible at once.
+/// Connects the standby if it can stream immediately.
 pub fn connect_if_possible(bounds: &Bounds, s: &mut State, i: usize, source: usize) {
     let (member, from) = (s.members[i], s.members[source]);
     if source != i && from.primary().is_some() && can_stream(bounds, &member, &from) {

@@ -1,45 +1,45 @@
-//! Time in the model: whole ticks of true time, turned into readings of clocks for the production
-//! arithmetic.
+//! Time in the lease model: whole ticks of real time, converted to clock readings for production's
+//! lease arithmetic.
 //!
-//! Every clock is as wrong as the bound allows, and in the worst direction: holders' clocks are
-//! slow, controllers' are fast. That covers all clocks within the bound. Whatever may happen with
-//! better clocks may happen with these: a holder's deadline only comes later, a controller's expiry
-//! only earlier, and nobody is forced to act early.
+//! Every clock drifts as far as the bound allows, in the worst direction: holders' clocks are slow
+//! and controllers' clocks are fast. This covers all clocks within the bound. Anything that can
+//! happen with better clocks can happen with these, because a holder's deadline only comes later, a
+//! controller's expiry only comes earlier, and no process is forced to act early.
 
 use std::time::Duration;
 
 use quorate_domain::lease::{HolderLease, Timing};
 use quorate_types::{BootTime, Epoch};
 
-/// Ticks of true time since something happened. It stops growing where more makes no difference.
+/// Ticks of real time since an event. It saturates once further growth makes no difference.
 pub type Age = u8;
 
-/// One tick of true time, in nanoseconds.
+/// One tick of real time, in nanoseconds.
 const TICK_NANOS: u64 = 1_000_000_000;
-/// The reading of every clock now: ages count back from here.
+/// Current reading of every clock. Ages count back from it.
 const NOW_NANOS: u64 = 1_000_000 * TICK_NANOS;
-/// The bound on the clocks' error, in parts per million.
+/// Bound on clock drift, in parts per million.
 const RHO_PPM: u64 = 100_000;
 
-/// The clocks, and the times of the protocol in their unit.
+/// Drifting clocks, and the protocol's timing in their units.
 #[derive(Debug, Clone)]
 pub struct Clocks {
-    /// The times that the cluster has agreed on.
+    /// Timing settings of the cluster.
     pub timing: Timing,
-    /// Age of a renewal at which its lease's process tree is gone, whatever the agent does.
+    /// Age of a renewal at which the holder's process tree is dead, whatever the agent does.
     pub dead: Age,
-    /// Age at which nothing changes any more.
+    /// Age at which ages saturate.
     pub old: Age,
 }
 
 impl Clocks {
-    /// Clocks for leases of `ttl` ticks.
+    /// Creates clocks for leases of `ttl` ticks.
     pub fn new(ttl: u8) -> Self {
         let ttl_ms = u64::from(ttl) * TICK_NANOS / 1_000_000;
         let timing = Timing {
             renew_ms: ttl_ms / 4,
             ttl_ms,
-            // The least that is allowed: whoever acts earlier is no danger.
+            // The minimum allowed margins. Acting earlier is always safe.
             fence_margin_ms: 51,
             kill_margin_ms: 50,
             suspect_ms: ttl_ms / 2,
@@ -54,23 +54,23 @@ impl Clocks {
         clocks
     }
 
-    /// The holders' clocks now.
+    /// Returns the current reading of the holders' clocks.
     pub fn holder_now(&self) -> BootTime {
         BootTime::from_nanos(NOW_NANOS)
     }
 
-    /// What a holder's slow clock showed `age` ticks ago.
+    /// Returns the reading of a holder's slow clock `age` ticks ago.
     pub fn holder_at(&self, age: Age) -> BootTime {
         let nanos = u64::from(age) * TICK_NANOS / 1_000_000 * (1_000_000 - RHO_PPM);
         BootTime::from_nanos(NOW_NANOS - nanos)
     }
 
-    /// The controllers' clocks now.
+    /// Returns the current reading of the controllers' clocks.
     pub fn leader_now(&self) -> BootTime {
         BootTime::from_nanos(NOW_NANOS)
     }
 
-    /// What a controller's fast clock showed `age` ticks ago.
+    /// Returns the reading of a controller's fast clock `age` ticks ago.
     pub fn leader_at(&self, age: Age) -> BootTime {
         let nanos = u64::from(age) * TICK_NANOS / 1_000_000 * (1_000_000 + RHO_PPM);
         BootTime::from_nanos(NOW_NANOS - nanos)
@@ -81,13 +81,13 @@ impl Clocks {
         HolderLease::from_renewal(Epoch(u64::from(epoch)), self.holder_at(age), &self.timing)
     }
 
-    // The kernel's timer fires before; the margin is for what the kill itself takes.
+    // The kernel's timer fires earlier. The margin covers the time that the kill takes.
     fn is_dead(&self, age: Age) -> bool {
         let margin = Duration::from_millis(self.timing.kill_margin_ms);
         self.holder_now() >= self.lease(0, age).kill_at.plus(margin)
     }
 
-    /// One tick later.
+    /// Returns `age` one tick later, saturating.
     pub fn older(&self, age: Age) -> Age {
         (age + 1).min(self.old)
     }

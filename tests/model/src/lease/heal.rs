@@ -1,7 +1,7 @@
-//! That nothing is stuck: from a state, once faults end, some member becomes primary.
+//! Liveness check: once faults stop, some member becomes primary, from any state.
 //!
-//! Faults end here: messages arrive, processes act, and the one leader of the highest term is
-//! heard by everybody. Terms, epochs and lives of guards are not bounded.
+//! Without faults, messages arrive, processes act, and every node reaches the single leader of the
+//! highest term. Terms, epochs and guard incarnations are unbounded.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -9,22 +9,23 @@ use super::logs::Cmd;
 use super::state::{Node, Renewal, State};
 use super::{Action, Lease};
 
-/// How it is checked.
+/// Settings of the liveness check.
 #[derive(Debug)]
 pub struct Heal {
-    /// Of so many states one is checked.
+    /// One in this many states is checked.
     pub every: u64,
-    /// The same model without bounds.
+    /// A copy of the model without bounds.
     pub unbounded: Box<Lease>,
 }
 
-/// Steps until a member must be primary. It takes about thirty, and some ticks.
+/// Maximum number of steps until a member must be primary. Recovery takes about thirty, plus some
+/// ticks.
 const STEPS_MAX: usize = 400;
 /// Ticks after which a leader closes an epoch whose holder does not become primary.
 const PATIENCE: usize = 3;
 
 impl Lease {
-    /// Whether the state heals, or is not asked about.
+    /// Returns true if the state recovers or is not in the sample.
     pub fn heals_if_asked(&self, state: &State) -> bool {
         let Some(heal) = &self.heal else { return true };
         let mut hasher = DefaultHasher::new();
@@ -65,7 +66,7 @@ impl Lease {
         (0..).zip(&state.nodes).find(|(_, n)| n.leads && n.term == highest)
     }
 
-    /// Whether the holder of an open epoch is primary, and can stay it.
+    /// Checks whether the holder of an open epoch is primary and can remain so.
     fn is_well(&self, state: &State) -> bool {
         let Some((_, leader)) = self.leader(state) else { return false };
         let tenure = self.logs.get(leader.commit).tenure;
@@ -79,7 +80,8 @@ impl Lease {
             && holder.lease == Some((tenure.epoch, 0))
     }
 
-    /// In which order things happen once faults have ended; `None` for what is a fault.
+    /// Returns the priority of an action once faults have stopped, or `None` if the action is a
+    /// fault.
     fn rank(&self, state: &State, action: Action, impatient: bool) -> Option<u8> {
         let leader = self.leader(state).map(|(n, _)| n);
         match action {

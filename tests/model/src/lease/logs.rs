@@ -1,7 +1,7 @@
-//! Raft logs and the agreed state that each gives, by the production `apply`.
+//! Interned Raft logs, each with the committed state that production's `apply` derives from it.
 //!
-//! A log is named by a number, so that states of the model are small. All logs form a tree: a log
-//! is its parent and one entry more.
+//! A log is referred to by index, which keeps model states small. The logs form a tree: each is its
+//! parent plus one entry.
 
 use std::sync::{Mutex, OnceLock, PoisonError, RwLock};
 
@@ -19,14 +19,14 @@ use quorate_types::{ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, Syst
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-/// Number of a log.
+/// Index of a Raft log.
 pub type LogId = u16;
 
-/// No log: what an agent knows that knows nothing.
+/// Placeholder for an agent that has not received any state.
 pub const UNKNOWN: LogId = 0;
-/// The log that everything begins with.
+/// The initial Raft log.
 pub const ROOT: LogId = 1;
-/// The epoch that is granted in it, to the first member, in its first guard.
+/// Epoch that the initial log grants to the first member, in its first guard incarnation.
 pub const FIRST_EPOCH: u8 = 2;
 
 /// One entry of a Raft log.
@@ -34,11 +34,10 @@ pub const FIRST_EPOCH: u8 = 2;
 pub struct Entry {
     /// The term of the leader that appended it.
     pub term: u8,
-    /// What it does.
     pub cmd: Cmd,
 }
 
-/// A command. All name the epoch that they expect.
+/// A Raft command. Each names the epoch that it expects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Cmd {
     /// The first entry of a leader.
@@ -47,85 +46,82 @@ pub enum Cmd {
     Close { epoch: u8, stopped: bool },
     /// Records the stop of a closed epoch.
     RecordStop { epoch: u8 },
-    /// Grants the epoch after `epoch`. `expired_in` is the term of the ledger that says that the
-    /// lease has run out, 0 where the stop is proven.
+    /// Grants the epoch after `epoch`. `expired_in` is the term of the ledger that shows the lease
+    /// as expired, or 0 if the stop is proven.
     Grant { epoch: u8, member: u8, guard: u8, expired_in: u8 },
 }
 
-/// Who leads by some log.
+/// Current epoch and its holder, according to one Raft log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tenure {
     /// The highest granted epoch.
     pub epoch: u8,
-    /// Its holder.
+    /// Index of the member that holds the epoch.
     pub member: u8,
-    /// The life of the holder's guard.
+    /// Incarnation of the holder's guard.
     pub guard: u8,
-    /// Whether it is closed.
+    /// Whether the epoch is closed.
     pub closed: bool,
     /// Whether the holder's stop is recorded.
     pub stopped: bool,
 }
 
-/// A log, and what follows from it.
+/// A Raft log and the state derived from it.
 #[derive(Debug)]
 pub struct Log {
-    /// Its number.
     pub id: LogId,
     /// The log without its last entry.
     pub parent: LogId,
-    /// How many entries it has beyond the root.
+    /// Number of entries after the root.
     pub depth: u16,
-    /// Its last entry.
+    /// Last entry of the log.
     pub entry: Entry,
-    /// The agreed state.
+    /// State after applying the log.
     pub state: ControlState,
-    /// The leadership in that state.
     pub tenure: Tenure,
-    /// What the state asks of each member.
+    /// Desired state of each member.
     pub desired: Vec<Desired>,
-    /// For each member the shortest beginning of this log that asks the same of it.
+    /// For each member, the shortest prefix of this log with the same desired state.
     pub views: Vec<LogId>,
-    /// What is wrong with the state, by the production invariants.
+    /// First violation of the production invariants, if any.
     pub broken: Option<String>,
     /// The logs with one entry more.
     children: RwLock<Vec<(Entry, LogId)>>,
 }
 
-/// All logs of one exploration.
+/// All Raft logs of one exploration.
 #[derive(Debug)]
 pub struct Logs {
     members: u8,
-    // Read all the time, so without a lock.
+    // Read constantly, so it has no lock.
     all: Vec<OnceLock<Log>>,
     next: Mutex<LogId>,
 }
 
-/// Most logs of one exploration.
+/// Maximum number of Raft logs per exploration.
 const LOGS_MAX: LogId = 60_000;
 
-/// A production value from the fields that matter here: the others have defaults.
+/// Builds a production value from the fields that matter here. The others take their defaults.
 pub fn from_json<T: DeserializeOwned>(value: Value) -> T {
     serde_json::from_value(value).expect("a value of the type")
 }
 
-/// The name of the one cluster.
+/// Returns the name of the only cluster.
 pub fn cluster() -> ClusterName {
     ClusterName::new("main").expect("a valid name")
 }
 
-/// The name of a member.
 pub fn member_name(member: u8) -> MemberName {
     let letter = char::from(b'a' + member);
     MemberName::new(letter.to_string()).expect("a valid name")
 }
 
-/// A life of a member's guard.
+/// Returns the ID of one incarnation of a member's guard.
 pub fn guard_id(member: u8, guard: u8) -> GuardId {
     GuardId::from_bytes([(member + 1) * 16 + guard; 16])
 }
 
-/// The evidence about a member that has everything: what may be lost is the other model's.
+/// Returns seal evidence of a member that has all WAL. Data loss belongs to the data model.
 pub fn evidence(state: &ClusterState, member: u8, guard: u8, promised: u64) -> Sealed {
     Sealed {
         no_room: false,
@@ -140,14 +136,14 @@ pub fn evidence(state: &ClusterState, member: u8, guard: u8, promised: u64) -> S
 }
 
 impl Logs {
-    /// The logs of a cluster with `members` members, the first of which is granted
+    /// Creates the logs of a cluster with `members` members, the first of which is granted
     /// [`FIRST_EPOCH`].
     pub fn new(members: u8, timing: Timing) -> Self {
         let all = (0..LOGS_MAX).map(|_| OnceLock::new()).collect();
         let logs = Self { members, all, next: Mutex::new(ROOT + 1) };
         let mut state = ControlState::default();
         let names: Vec<MemberName> = (0..members).map(member_name).collect();
-        // What is not said here makes no difference to leases.
+        // The omitted settings do not affect leases.
         let spec: ClusterSpec = from_json(json!({
             "timing": timing,
             "bootstrap_members": names,
@@ -187,12 +183,11 @@ impl Logs {
         assert!(slot.set(log).is_ok(), "a number is given once");
     }
 
-    /// A log by its number.
     pub fn get(&self, id: LogId) -> &Log {
         self.all.get(usize::from(id)).and_then(OnceLock::get).expect("a number that was given")
     }
 
-    /// `id` with one entry more.
+    /// Returns the log that extends `id` by `entry`.
     pub fn append(&self, id: LogId, entry: Entry) -> LogId {
         let parent = self.get(id);
         let known = |children: &[(Entry, LogId)]| {
@@ -222,7 +217,7 @@ impl Logs {
         child
     }
 
-    /// The longest beginning that two logs share.
+    /// Returns the longest common prefix of two logs.
     pub fn common(&self, a: LogId, b: LogId) -> LogId {
         let (mut a, mut b) = (a, b);
         while a != b {
@@ -237,7 +232,7 @@ impl Logs {
         a
     }
 
-    /// Whether one of two logs is a beginning of the other.
+    /// Checks whether one log is a prefix of the other.
     pub fn agree(&self, a: LogId, b: LogId) -> bool {
         let common = self.common(a, b);
         common == a || common == b
@@ -330,6 +325,6 @@ impl Logs {
 
 fn run(state: &mut ControlState, term: u8, change: Change) {
     let command = Command { cluster: cluster(), at: WallMillis(0), change };
-    // A rejection is an answer like any other: the entry is in the log and changes nothing.
+    // A rejection is a normal result: the entry stays in the log and changes nothing.
     let _ = apply(state, Position { term: u64::from(term), index: 0 }, &command);
 }

@@ -1,5 +1,5 @@
-//! A member: what its processes do, what its agent does, by the production `reconcile`, record and
-//! lease.
+//! Transitions of a member's processes and agent, using production's `reconcile`, record and lease
+//! code.
 
 use quorate_domain::lease::HolderLease;
 use quorate_domain::observation::{Data, Sealed};
@@ -14,7 +14,7 @@ use super::planner::{lineage, position};
 use super::state::{Claim, Member, Phase, Proc, Record, Renewal, State, Tree};
 use super::{Action, Lease, Rule};
 
-/// All that a step of the agent depends on.
+/// All inputs that an agent's step depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Question {
     member: u8,
@@ -25,7 +25,7 @@ pub struct Question {
     lease: Option<(u8, Age)>,
 }
 
-/// What the agent does next: the production actions that come up here.
+/// The agent's next action: the subset of production actions that occur in this model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Act {
     Nothing,
@@ -36,13 +36,13 @@ pub enum Act {
     Accept(u8),
     Promote(u8),
     Disown(u8),
-    /// Something that the model does not know.
+    /// An action that the model does not cover.
     Unexpected,
 }
 
-/// Answers to questions.
+/// Cache of `reconcile` results.
 pub type Steps = Memo<Question, Act>;
-/// Records after the end of an epoch.
+/// Cache of member records after an epoch has ended.
 pub type Ends = Memo<(Record, u8), Record>;
 
 fn big(epoch: u8) -> Epoch {
@@ -54,11 +54,11 @@ fn small(epoch: Epoch) -> u8 {
 }
 
 impl Lease {
-    /// What may happen at a member next.
+    /// Adds the actions that are enabled on member `m`.
     pub fn member_actions(&self, state: &State, m: u8, actions: &mut Vec<Action>) {
         let member = &state.members[usize::from(m)];
         match member.tree.phase {
-            // Where it cannot be started again, its end makes a difference only to an epoch.
+            // If the tree cannot be restarted, its exit matters only to an epoch that it holds.
             Phase::Running
                 if self.bounds.deaths
                     && (member.tree.guard < self.bounds.guards
@@ -88,7 +88,7 @@ impl Lease {
         }
         actions.push(Action::Agent { member: m });
         let same = Claim { age: 0, epoch: member.claim, guard: member.tree.guard };
-        // A renewal that is on its way is given up for a new one.
+        // A new renewal replaces one in flight.
         if member.claim != 0 && member.renewal.claim() != Some(same) {
             self.renewals(state, m, same, actions);
         }
@@ -115,7 +115,7 @@ impl Lease {
     }
 
     fn renewals(&self, state: &State, m: u8, claim: Claim, actions: &mut Vec<Action>) {
-        // One that is judged before it arrives has steps of its own.
+        // A renewal that is checked before it arrives needs separate steps.
         if self.bounds.stepwise || self.without(Rule::CheckAfterBarrier) {
             actions.push(Action::Renew { member: m });
         }
@@ -129,7 +129,7 @@ impl Lease {
         }
     }
 
-    /// Carries out an action of a member; `None` where it is of no effect.
+    /// Executes a member's action. Returns `None` if it has no effect.
     pub fn member_step(&self, state: &mut State, action: Action) -> Option<()> {
         let m = action.member()?;
         if let Action::Agent { .. } = action {
@@ -139,7 +139,7 @@ impl Lease {
             state.restarts -= 1;
         }
         if let Action::TakeLease { .. } = action {
-            // Nothing to be settled where it is on its way already.
+            // This does nothing if the acknowledgment was already sent.
             let _ = self.settle(state, m);
         }
         if let Action::LearnAndAct { from, .. } = action {
@@ -192,12 +192,12 @@ impl Lease {
 
     // ---- processes ----
 
-    /// Whether the end of a tree takes several steps.
+    /// Checks whether a process tree exits in several steps.
     fn slow_ends(&self) -> bool {
         self.bounds.stepwise || self.without(Rule::ProofBeforeReport)
     }
 
-    /// Nothing of the tree is left, and where that is one step the agent has recorded it.
+    /// Removes the process tree. If exits take one step, the agent also records it.
     pub fn end_tree(&self, member: &mut Member) {
         self.vanish(member);
         if !self.slow_ends() {
@@ -206,13 +206,14 @@ impl Lease {
         }
     }
 
-    /// Nothing of the tree is left.
+    /// Marks the process tree as empty.
     fn vanish(&self, member: &mut Member) {
         let guard = member.tree.guard;
         member.tree = Tree { phase: Phase::Empty, guard, ..Tree::none() };
     }
 
-    // A new life of the guard, with PostgreSQL as a standby. What is about to run is on disk first.
+    // Starts a new guard incarnation with PostgreSQL as a standby. The record is written before
+    // anything runs.
     fn start(&self, member: &mut Member, promise: u8) {
         let guard = member.tree.guard + 1;
         member.record.promised = member.record.promised.max(promise);
@@ -237,8 +238,8 @@ impl Lease {
         lease.is_some_and(|lease| lease.may_write(big(epoch), self.clocks.holder_now()))
     }
 
-    /// An acknowledged renewal comes back: the guard arms the kernel's timer, and then the lease
-    /// counts. The rules of arming are those of the guard.
+    /// Handles an acknowledged renewal: the guard arms the kernel's timer, and then the lease takes
+    /// effect. Arming follows the real guard's rules.
     fn take_lease(&self, member: &mut Member) {
         let Renewal::Acknowledged { claim } = member.renewal else { return };
         member.renewal = Renewal::None;
@@ -259,7 +260,7 @@ impl Lease {
         }
     }
 
-    /// The agent starts anew: what it knew is gone, and it takes over what runs.
+    /// Restarts the agent: it loses its memory and adopts the running processes.
     fn take_over(&self, member: &mut Member) {
         member.view = UNKNOWN;
         member.lease = None;
@@ -274,7 +275,7 @@ impl Lease {
                 member.claim = epoch;
                 Proc::Primary { epoch, promoted: member.tree.promoted == epoch }
             }
-            // What it was is not remembered, or it must not run: it ends.
+            // The tree's role is unknown, or it must not run, so terminate it.
             (Phase::Running | Phase::Ending, _) => {
                 member.process = Proc::Ending(left);
                 self.prove_end(member);
@@ -289,8 +290,8 @@ impl Lease {
         };
     }
 
-    /// One turn of the agent's worker: it sees whether the tree has ended, asks what to do, and does
-    /// it.
+    /// Runs one iteration of the agent's worker: detect an exited tree, choose an action and
+    /// execute it.
     fn agent_step(&self, state: &mut State, m: u8) -> Option<()> {
         let member = &mut state.members[usize::from(m)];
         self.notice_end(member);
@@ -309,7 +310,7 @@ impl Lease {
                 self.start(member, promise);
                 member.process = Proc::Sealed { promise, settled: true };
             }
-            // Taken together with the grant.
+            // Sealing is merged with the grant.
             Act::Seal(_)
                 if !self.bounds.stepwise
                     && matches!(member.process, Proc::Sealed { settled: true, .. }) =>
@@ -331,7 +332,7 @@ impl Lease {
                     member.tree.armed = Some(0);
                 }
             }
-            // From here on nothing is asked any more: however long it takes, it happens.
+            // Nothing is checked after this point: the promotion happens, however long it takes.
             Act::Promote(epoch) => member.tree.promoting = epoch,
             Act::Disown(epoch) => {
                 member.record.ended = member.record.ended.max(epoch);
@@ -354,7 +355,7 @@ impl Lease {
         }
     }
 
-    /// Kills what is left, and once nothing is, records that.
+    /// Kills the remaining processes and, once none is left, records that.
     fn prove_end(&self, member: &mut Member) {
         let Proc::Ending(epoch) = member.process else { return };
         match member.tree.phase {
@@ -376,7 +377,7 @@ impl Lease {
         }
     }
 
-    /// Records that nothing of the tree is left: on disk first, then it may be reported.
+    /// Records that the tree is empty. This is persisted before it may be reported.
     fn record_end(&self, member: &mut Member, epoch: u8) {
         let before = member.record;
         member.record = self.ends.get((before, epoch), || {
@@ -412,7 +413,7 @@ impl Lease {
         let now = self.clocks.holder_now();
         let lease = self.holder_lease(q.lease);
         if q.view == UNKNOWN {
-            // As the worker does without any view of the state.
+            // Matches the worker's behavior before it has received any state.
             let may = |epoch| lease.is_some_and(|lease| lease.may_write(big(epoch), now));
             return match q.process {
                 Proc::Ending(_) => Act::ProveEnd,
@@ -440,7 +441,7 @@ impl Lease {
             reconcile::Action::Accept { epoch } => Act::Accept(small(epoch)),
             reconcile::Action::Promote { epoch, .. } => Act::Promote(small(epoch)),
             reconcile::Action::Disown { epoch } => Act::Disown(small(epoch)),
-            // The barrier after a promotion: what comes of it is the other model's.
+            // The barrier after a promotion belongs to the data model.
             reconcile::Action::ConfirmSync { .. } => Act::Nothing,
             _ => Act::Unexpected,
         }
@@ -484,7 +485,7 @@ fn full_process(q: &Question) -> Process {
 }
 
 impl Tree {
-    /// Nothing runs.
+    /// Returns a tree without processes.
     pub const fn none() -> Self {
         Tree { phase: Phase::Gone, guard: 0, armed: None, role: 0, promoting: 0, promoted: 0 }
     }

@@ -1,13 +1,13 @@
-//! Results of pure production code, remembered: the same small questions come up in millions of
+//! Memoizes results of pure production code, since the same small inputs occur in millions of
 //! states.
 
-#![allow(clippy::disallowed_types)] // looked things up in only, never gone through
+#![allow(clippy::disallowed_types)] // The map is only used for lookups, never iterated.
 
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::sync::{PoisonError, RwLock};
 
-/// Answers by question.
+/// Thread-safe memoization cache.
 #[derive(Debug)]
 pub struct Memo<K, V>(RwLock<HashMap<K, V>>);
 
@@ -18,7 +18,7 @@ impl<K, V> Default for Memo<K, V> {
 }
 
 impl<K: Eq + Hash + Copy, V: Copy> Memo<K, V> {
-    /// The answer to `key`, found out by `ask` the first time.
+    /// Returns the cached value for `key`, computing it on first use.
     pub fn get(&self, key: K, ask: impl FnOnce() -> V) -> V {
         if let Some(value) = self.0.read().unwrap_or_else(PoisonError::into_inner).get(&key) {
             return *value;

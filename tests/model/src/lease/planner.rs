@@ -1,4 +1,4 @@
-//! The leader's decisions, by the production planner and ledger.
+//! The leader's decisions, made by production's planner and lease ledger.
 
 use quorate_domain::command::{Basis, Change};
 use quorate_domain::lease::{LeaderLedger, Ticket};
@@ -16,7 +16,7 @@ use super::memo::Memo;
 use super::state::{Ledger, MEMBERS_MAX, Phase, Proc, State};
 use super::{Action, Lease, Rule};
 
-/// All that one pass of the planner depends on.
+/// All inputs that one planner pass depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Pass {
     log: LogId,
@@ -26,39 +26,39 @@ pub struct Pass {
     heard: Heard,
 }
 
-/// What the leader has heard. One report at a time makes a difference.
+/// The report that the leader has received. Only one report at a time makes a difference.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct Heard {
     member: u8,
     ended: u8,
     emptied: u16,
-    /// The life of its guard, and what it has promised, while it is sealed.
+    /// Guard incarnation and promised epoch, if the member is sealed.
     sealed: Option<(u8, u8)>,
 }
 
 /// The pending renewals of a leader, by member.
 type Pending = [Option<(u8, Age)>; MEMBERS_MAX];
 
-/// Ledgers after a member's pending renewal is acknowledged.
+/// Cache of ledgers after a member's pending renewal is acknowledged.
 pub type Settlings = Memo<(Ledger, Pending, u8), Option<Ledger>>;
 
-/// Results of passes.
+/// Cache of planner results.
 pub type Passes = Memo<Pass, Option<Cmd>>;
 
 impl Lease {
-    /// What a leader may append now.
+    /// Adds the commands that leader `n` may append now.
     pub fn proposals(&self, state: &State, n: u8, actions: &mut Vec<Action>) {
         let node = &state.nodes[usize::from(n)];
         let Some(ledger) = node.ledger else { return };
         let applied = match self.without(Rule::CloseCommitted) {
             true => node.log,
-            // One proposal after the other.
+            // Only one proposal is in flight at a time.
             false if node.log != node.commit => return,
             false => node.commit,
         };
         let tenure = self.logs.get(applied).tenure;
         if tenure.epoch >= self.bounds.epochs {
-            // Nothing is granted after it, so its end is of no interest.
+            // No later epoch is granted, so closing this one is irrelevant.
             return;
         }
         if !tenure.closed {
@@ -93,8 +93,8 @@ impl Lease {
             };
             pass(Heard { member: m, ended, emptied, sealed });
         }
-        // Another machine with the same configuration never ran the epoch, and says that it is
-        // over.
+        // Another machine with the same configuration, which never ran the epoch, reports it as
+        // ended.
         let (member, ended) = (tenure.member, tenure.epoch);
         pass(Heard { member, ended, emptied: 0, sealed: None });
         for cmd in found {
@@ -164,16 +164,16 @@ impl Lease {
                 expired_in: match grant.basis {
                     Basis::Stopped => 0,
                     Basis::Expired { term } => u8::try_from(term).unwrap_or(u8::MAX),
-                    // Commits wait for nobody here, so no takeover is early.
+                    // Replication is asynchronous here, so early failover never applies.
                     Basis::Sealed => return None,
                 },
             }),
-            // Of no concern to leases.
+            // Irrelevant to leases.
             _ => None,
         }
     }
 
-    /// The production ledger, with the tickets of the pending renewals.
+    /// Builds the production ledger, with the tickets of the pending renewals.
     fn ledger(
         &self,
         term: u8,
@@ -192,7 +192,7 @@ impl Lease {
         (full, tickets)
     }
 
-    /// The ledger after a pending renewal is acknowledged; `None` where it may not be.
+    /// Returns the ledger after a pending renewal is acknowledged, or `None` if it may not be.
     pub fn acknowledge(&self, state: &State, n: u8, member: u8) -> Option<Ledger> {
         let node = &state.nodes[usize::from(n)];
         let ledger = node.ledger?;
@@ -206,7 +206,7 @@ impl Lease {
             if !full.acknowledge(ticket) {
                 return None;
             }
-            // Back into small numbers: of all ages that it may have, the one that it has.
+            // Convert back to the compact form by finding the candidate age that matches.
             let candidates = [ledger.acked, pending[usize::from(member)]];
             let acked = candidates.into_iter().flatten().find(|(epoch, age)| {
                 let epoch = Epoch(u64::from(*epoch));
@@ -217,12 +217,12 @@ impl Lease {
     }
 }
 
-/// The lineage that every member has.
+/// Returns the lineage that every member has.
 pub fn lineage() -> Lineage {
     Lineage::root(Epoch(1))
 }
 
-/// A position for members whose data is not looked at.
+/// Returns a fixed LSN, since this model ignores members' data.
 pub fn position() -> Lsn {
     Lsn(1000)
 }

@@ -1,7 +1,7 @@
-//! The Raft group: elections, replication, commits, and the answers of leaders.
+//! The modeled Raft group: elections, replication, commits and leaders' replies to renewals.
 //!
-//! An election is one step: a voter that votes early only hears less of the old leader meanwhile,
-//! which is a lost message. One other node makes the majority of three.
+//! An election is one step. A voter that votes earlier merely receives less from the old leader in
+//! the meantime, which equals a lost message. One other node completes the majority of three.
 
 use super::Lease;
 use super::logs::{Cmd, Entry, LogId, ROOT};
@@ -13,7 +13,7 @@ fn node(state: &State, n: u8) -> &Node {
 }
 
 impl Lease {
-    /// What the group may do next.
+    /// Adds the enabled actions of the Raft group.
     pub fn raft_actions(&self, state: &State, actions: &mut Vec<Action>) {
         for n in 0..3 {
             let me = node(state, n);
@@ -86,7 +86,7 @@ impl Lease {
         }
     }
 
-    /// Carries out an action of the group; `None` where it is of no effect.
+    /// Executes an action of the Raft group. Returns `None` if it has no effect.
     pub fn raft_step(&self, state: &mut State, action: Action) -> Option<()> {
         match action {
             Action::Elect { node: n, voter } => self.elect(state, n, voter),
@@ -100,7 +100,8 @@ impl Lease {
                 let commit = self.committable(state, leader)?;
                 let node = &mut state.nodes[usize::from(leader)];
                 node.commit = commit;
-                // The memory begins when the leader notices it: at the earliest now.
+                // The ledger starts when the leader notices the commit, which is now at the
+                // earliest.
                 node.ledger.get_or_insert(Ledger { elected: 0, acked: None });
             }
             Action::EarlyBarrier { leader, by } => {
@@ -153,7 +154,7 @@ impl Lease {
                 if by != n {
                     self.hear(state, by, term);
                 }
-                // In the state at the read index, or in a later one.
+                // Check against the state at the read index or a later one.
                 if !good && !self.judge(node(state, n).commit, member, claim) {
                     return None;
                 }
@@ -189,7 +190,8 @@ impl Lease {
         Some(())
     }
 
-    /// Whether `voter` votes for `candidate`: Raft's rule about logs.
+    /// Checks Raft's election restriction: whether the candidate's log is at least as up to date as
+    /// the voter's.
     fn up_to_date(&self, candidate: &Node, voter: &Node) -> bool {
         let rank = |log: LogId| {
             let log = self.logs.get(log);
@@ -212,8 +214,8 @@ impl Lease {
         }
     }
 
-    /// A node hears of a term. A leader of an older one is none any more, and forgets all that it
-    /// had in hand.
+    /// Updates a node's term. A leader of an older term steps down and drops its ledger and pending
+    /// renewals.
     fn hear(&self, state: &mut State, n: u8, term: u8) {
         let node = &mut state.nodes[usize::from(n)];
         if node.term >= term {
@@ -226,14 +228,14 @@ impl Lease {
         }
         node.ledger = None;
         if !self.remembers_commits() {
-            // A leader answers nobody before an entry of its own is committed, so what it knew of
-            // commits before makes no difference.
+            // A leader replies only after an entry of its own term is committed, so its earlier
+            // commit index is irrelevant.
             node.commit = ROOT;
         }
         self.drop_renewals(state, n);
     }
 
-    /// Whether a node answers by commits of before its own leadership.
+    /// Checks whether a node may reply based on commits from before its own leadership.
     fn remembers_commits(&self) -> bool {
         self.without(Rule::OwnTermBeforeAnswer) || self.without(Rule::CheckAfterBarrier)
     }
@@ -250,8 +252,8 @@ impl Lease {
         }
     }
 
-    /// How far a leader may commit: what another node has as well, its last entry of the leader's
-    /// own term.
+    /// Returns the longest prefix that a leader may commit: another node has it too, and its last
+    /// entry is of the leader's term.
     fn committable(&self, state: &State, n: u8) -> Option<LogId> {
         let me = node(state, n);
         let depth = |log: LogId| self.logs.get(log).depth;
@@ -262,8 +264,8 @@ impl Lease {
         (own && depth(best) > depth(me.commit)).then_some(best)
     }
 
-    /// Whether the state of a log names this member, this life of its guard and this epoch, and the
-    /// epoch is not closed: the verdict of the controller's service.
+    /// Validates a renewal as the controller's service does: the state of `log` must name this
+    /// member, guard incarnation and epoch, and the epoch must not be closed.
     pub fn judge(&self, log: LogId, member: u8, claim: Claim) -> bool {
         let tenure = self.logs.get(log).tenure;
         tenure.epoch == claim.epoch

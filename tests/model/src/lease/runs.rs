@@ -1,4 +1,4 @@
-//! What is explored, and what it has to show.
+//! Exploration cases of the lease model and their expected results.
 
 use std::time::Instant;
 
@@ -9,15 +9,14 @@ use super::told::Told;
 use super::{Bounds, Lease, Rule, Start};
 use crate::report::{self, Expected, Found, Outcome, Scale};
 
-/// Most steps that one exploration looks at: several lead to each state.
+/// Maximum number of transitions per exploration. Several lead to each state.
 const STEPS_MAX: usize = 400_000_000;
 
-/// What is left out.
+/// Rule that an exploration disables.
 #[derive(Debug, Clone, Copy)]
 enum Without {
-    /// Nothing.
     Nothing,
-    /// A rule outside of the domain code.
+    /// A rule outside the domain code.
     Rule(Rule),
     /// A rule of the domain code.
     Mutant(Mutant),
@@ -26,17 +25,17 @@ enum Without {
 /// One exploration.
 #[derive(Debug, Clone, Copy)]
 struct Run {
-    /// Unique in the program.
+    /// Name, unique within the program.
     name: &'static str,
     bounds: Bounds,
     without: Without,
     expected: Expected,
-    /// Of so many states one is checked for whether it heals; 0 for none.
+    /// One in this many states is checked for liveness. 0 disables the check.
     heal_every: u64,
 }
 
 impl Run {
-    #[allow(clippy::disallowed_methods)] // how long the search took, for the one who waits for it
+    #[allow(clippy::disallowed_methods)] // The duration of the search is only displayed.
     fn explore(&self) -> Option<Outcome> {
         let Run { name, expected, bounds, without, heal_every } = *self;
         if !report::wanted(name) {
@@ -113,7 +112,7 @@ fn mutant(name: &'static str, bounds: Bounds, mutant: Mutant) -> Run {
     Run { name, bounds, without, expected: Expected::Violated, heal_every: 0 }
 }
 
-/// A rule whose absence another one makes up for.
+/// Creates a case for a redundant rule, whose absence another rule compensates for.
 fn made_up_for(name: &'static str, bounds: Bounds, without: Without) -> Run {
     Run { name, bounds, without, expected: Expected::Holds, heal_every: 0 }
 }
@@ -122,7 +121,7 @@ fn explore(runs: &[Run]) -> Vec<Outcome> {
     runs.iter().filter_map(Run::explore).collect()
 }
 
-/// The protocol as it stands.
+/// Checks the unmodified protocol.
 pub fn run(scale: Scale) -> Vec<Outcome> {
     let mut runs = vec![
         holds("lease-holds", TWO_TERMS, 64),
@@ -142,7 +141,7 @@ pub fn run(scale: Scale) -> Vec<Outcome> {
     explore(&runs)
 }
 
-/// The protocol without one of its rules at a time.
+/// Checks the protocol with one rule disabled at a time.
 pub fn mutations(scale: Scale) -> Vec<Outcome> {
     let mut runs = vec![
         mutant("lease-without-full-window", TWO_TERMS, Mutant::NoFullWindow),
@@ -165,7 +164,7 @@ pub fn mutations(scale: Scale) -> Vec<Outcome> {
         left_out("lease-without-arming-first", SMALL, Rule::ArmBeforeLease),
     ];
     for run in &mut runs {
-        // The one rule without which nobody ever leads.
+        // Without this rule no member ever becomes primary, so it needs the liveness check.
         if let Without::Rule(Rule::FirstEntry) = run.without {
             run.heal_every = 1;
         }
@@ -175,19 +174,20 @@ pub fn mutations(scale: Scale) -> Vec<Outcome> {
         let one_term = Bounds { restarts: 1, ..TWO_LIVES };
         let mutant = Without::Mutant;
         runs.extend([
-            // A close is committed before anything is judged, and no later leader renews it.
+            // A close is committed before any expiry is evaluated, and no later leader renews the
+            // epoch.
             made_up_for("lease-spare-expiry-of-the-term", late, mutant(Mutant::ExpiryOfAnyTerm)),
-            // The kernel's timer.
+            // The kernel's timer compensates.
             made_up_for("lease-spare-clock-of-the-agent", one_term, mutant(Mutant::LeaseNeverEnds)),
-            // The life of the guard: the epoch belongs to the one that is proven dead.
+            // The guard incarnation compensates: the epoch belongs to the one that is proven dead.
             made_up_for("lease-spare-ended", one_term, mutant(Mutant::StopNotFinal)),
-            // The agent compares it as well.
+            // The agent compares the guard incarnation too.
             made_up_for(
                 "lease-spare-guard-in-renewal",
                 one_term,
                 Without::Rule(Rule::GuardInRenewal),
             ),
-            // The end of the epoch is recorded.
+            // The recorded end of the epoch compensates.
             made_up_for("lease-spare-guard-of-grant", one_term, mutant(Mutant::GuardNotCompared)),
         ]);
     }

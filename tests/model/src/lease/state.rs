@@ -1,85 +1,83 @@
-//! A state of the model: three controllers, the members, and what is on its way between them.
+//! One state of the lease model: three controllers, the members and the messages in flight.
 //!
-//! Everything is a small number, and every time is an age, so that equal situations are equal.
+//! Every value is a small number and every time is an age, so that equivalent situations compare
+//! equal.
 
 use std::hash::{Hash, Hasher};
 
 use super::clocks::Age;
 use super::logs::{Cmd, LogId};
 
-/// Controllers.
+/// Number of controllers.
 pub const NODES: usize = 3;
-/// Most members.
+/// Maximum number of members.
 pub const MEMBERS_MAX: usize = 3;
 
-/// What is of one instant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct State {
-    /// The Raft group. Their order means nothing: states are kept with the nodes sorted.
+    /// The Raft group. Node order is irrelevant, so states are stored with the nodes sorted.
     pub nodes: [Node; NODES],
-    /// The members. Those beyond the bounds of the exploration stay as they are.
+    /// The members. Those beyond the exploration's bounds never change.
     pub members: [Member; MEMBERS_MAX],
-    /// How many restarts of agents may still happen.
+    /// Number of agent restarts that may still happen.
     pub restarts: u8,
-    /// Set where production code asked for something that the model does not know.
+    /// Set if production code chose an action that the model does not cover.
     pub unexpected: bool,
 }
 
-/// A controller.
 #[derive(Debug, Clone, Copy)]
 pub struct Node {
-    /// Raft's current term. Durable, and so is the log.
+    /// Current Raft term. The term and the log are durable.
     pub term: u8,
-    /// Its log.
     pub log: LogId,
-    /// What it knows to be committed, and has applied.
+    /// Prefix of the log that the node knows to be committed and has applied.
     pub commit: LogId,
-    /// Whether it believes to lead its term.
+    /// Whether the node believes that it is the leader of its term.
     pub leads: bool,
-    /// The memory of its leadership, once an entry of its own term is committed.
+    /// The leader's lease ledger, once an entry of its own term is committed.
     pub ledger: Option<Ledger>,
-    /// Where one barrier may serve later renewals: whether it has passed one.
+    /// Whether it has passed a read barrier. Used only if one barrier may serve later renewals.
     pub early: bool,
-    /// Where grants may be late: the one that it has decided on.
+    /// Grant that it has decided on but not appended. Used only if grants may be late.
     pub intent: Option<Cmd>,
-    /// Which node it is. For a reader: no part of the state.
+    /// Node number for traces. It is not part of the state's identity.
     pub name: u8,
 }
 
-/// What there is of a production `LeaderLedger` apart from the pending renewals, which are found
-/// in [`Renewal`].
+/// Compact form of production's `LeaderLedger`, without the pending renewals, which are in
+/// [`Renewal`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ledger {
-    /// How long ago it began.
+    /// Age of the leadership.
     pub elected: Age,
-    /// The last acknowledged renewal: its epoch, and how long ago it arrived.
+    /// Epoch of the last acknowledged renewal, and the time since it arrived.
     pub acked: Option<(u8, Age)>,
 }
 
-/// A member: its machine, its guard, its agent.
+/// A member with its machine, guard and agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Member {
-    /// On disk.
+    /// Member record on disk.
     pub record: Record,
-    /// What the controllers may have heard of `ended` and `emptied`. The same as the record, but
-    /// where a rule about reports is left out.
+    /// Values of `ended` and `emptied` that the controllers may have received. They equal the
+    /// record unless a rule about reports is disabled.
     pub reported: (u8, u16),
-    /// What really runs.
+    /// Actual state of the processes.
     pub tree: Tree,
-    /// The agreed state that the agent knows.
+    /// Committed state that the agent has received.
     pub view: LogId,
-    /// What the agent takes it to be.
+    /// The agent's view of the processes.
     pub process: Proc,
-    /// The lease that the agent counts on: its epoch, and the age of its renewal.
+    /// Lease that the agent relies on: its epoch and the age of its renewal.
     pub lease: Option<(u8, Age)>,
-    /// The epoch that the agent renews; 0 for none.
+    /// Epoch that the agent renews, or 0.
     pub claim: u8,
-    /// Its renewal on the way. A second one is sent only after the first was given up.
+    /// Renewal in flight. A second one is sent only after the first is abandoned.
     pub renewal: Renewal,
 }
 
-/// What there is of a production `MemberRecord`. Epochs, lives of the guard, and a bit for each
-/// life that was proven empty.
+/// Compact form of production's `MemberRecord`: epochs, the running guard incarnation, and one bit
+/// per incarnation that was proven empty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Record {
     pub promised: u8,
@@ -89,42 +87,42 @@ pub struct Record {
     pub emptied: u16,
 }
 
-/// How much of a process tree is left.
+/// Life cycle phase of a process tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Phase {
-    /// Nothing, and the agent has recorded it.
+    /// No process is left, and the agent has recorded that.
     Gone,
     /// PostgreSQL runs.
     Running,
-    /// The postmaster is dead or about to die. Its backends may go on writing.
+    /// The postmaster is dead or about to die. Its backends may still write.
     Ending,
-    /// Nothing, but the agent does not know.
+    /// No process is left, but the agent does not know it yet.
     Empty,
 }
 
-/// A process tree, the guard above it, and what it remembers for the next run of the agent.
+/// A process tree, its guard, and the state that it keeps for the next agent process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Tree {
     pub phase: Phase,
-    /// Which life of the guard this is or was.
+    /// Current or last incarnation of the guard.
     pub guard: u8,
     /// The age of the renewal that the kernel's timer was armed with.
     pub armed: Option<Age>,
-    /// The epoch that it was accepted for as primary; 0 for a standby.
+    /// Epoch that it accepted as primary, or 0 for a standby.
     pub role: u8,
-    /// The epoch that it is being promoted to; 0 for none.
+    /// Epoch of a promotion in progress, or 0.
     pub promoting: u8,
-    /// The epoch that it is promoted to; 0 for none.
+    /// Epoch that it was promoted to, or 0.
     pub promoted: u8,
 }
 
-/// What the agent takes its member to be.
+/// The agent's view of its member's processes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Proc {
     Down,
-    /// Ending, and this epoch with it; 0 for none.
+    /// Terminating, which also ends this epoch (0 for none).
     Ending(u8),
-    /// Sealed; `settled` once the position is known.
+    /// Sealed. `settled` is true once the LSN is known.
     Sealed {
         promise: u8,
         settled: bool,
@@ -135,39 +133,41 @@ pub enum Proc {
     },
 }
 
-/// A renewal on its way.
+/// Progress of a lease renewal in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Renewal {
     None,
-    /// Sent `age` ago, by the holder of `epoch` in this life of its guard.
+    /// Sent by the holder, and not yet arrived.
     Sent {
         claim: Claim,
     },
-    /// Judged by a controller before it was noted as arrived: only where that rule is left out.
+    /// Checked by a controller before its arrival was recorded. Occurs only if that rule is
+    /// disabled.
     Prejudged {
         claim: Claim,
         node: u8,
     },
-    /// Arrived `since` ago, and waits for a barrier. `good`: the state of that time allows it.
+    /// Arrived `since` ticks ago and waiting for a read barrier. `good` is true if the state at
+    /// arrival allows it.
     Arrived {
         claim: Claim,
         node: u8,
         since: Age,
         good: bool,
     },
-    /// The barrier is passed and the verdict is yes, but the controller has not settled it yet.
+    /// Passed the barrier and approved, but not yet completed by the controller.
     Judged {
         claim: Claim,
         node: u8,
         since: Age,
     },
-    /// Acknowledged, and on its way back.
+    /// Acknowledged, with the reply in flight.
     Acknowledged {
         claim: Claim,
     },
 }
 
-/// What a renewal says.
+/// Contents and age of a renewal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Claim {
     pub age: Age,
@@ -176,7 +176,6 @@ pub struct Claim {
 }
 
 impl Renewal {
-    /// The claim, where there is one.
     pub fn claim(&self) -> Option<Claim> {
         match self {
             Renewal::None => None,
@@ -188,7 +187,7 @@ impl Renewal {
         }
     }
 
-    /// The controller that has it.
+    /// Returns the controller that is processing the renewal.
     pub fn node(&self) -> Option<u8> {
         match self {
             Renewal::Prejudged { node, .. }
@@ -198,7 +197,7 @@ impl Renewal {
         }
     }
 
-    /// Its epoch and how long ago it arrived, while that counts as pending at `at`.
+    /// Returns the epoch and the time since arrival, if the renewal is pending at node `at`.
     pub fn pending(&self, at: u8) -> Option<(u8, Age)> {
         match self {
             Renewal::Arrived { claim, node, since, .. }
@@ -213,7 +212,7 @@ impl Renewal {
 }
 
 impl Member {
-    /// Whether its PostgreSQL may acknowledge a write now.
+    /// Checks whether the member's PostgreSQL may acknowledge a write now.
     pub fn writes(&self) -> bool {
         matches!(self.tree.phase, Phase::Running | Phase::Ending) && self.tree.promoted != 0
     }
@@ -240,9 +239,9 @@ impl Hash for Node {
 }
 
 impl State {
-    /// The same situation with the nodes in order: which of them is which makes no difference.
+    /// Returns the state with its nodes in canonical order, since nodes are interchangeable.
     pub fn sorted(mut self) -> Self {
-        // Nodes that are alike are told apart by what they have in hand.
+        // Order otherwise equal nodes by their pending renewals.
         let in_hand =
             |node: u8| self.members.map(|m| (m.renewal.node() == Some(node)).then_some(m.renewal));
         let mut order: [u8; NODES] = [0, 1, 2];

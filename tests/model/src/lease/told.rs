@@ -1,4 +1,4 @@
-//! Steps in words, for a reader of a counterexample.
+//! Formats actions for counterexample traces.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use super::Action;
 use super::logs::Cmd;
 use super::state::{MEMBERS_MAX, NODES, State};
 
-/// A step in words, with the state that it leads from.
+/// Displays an action, given the state in which it is taken.
 pub struct Told<'a>(pub &'a State, pub Action);
 
 impl fmt::Display for Told<'_> {

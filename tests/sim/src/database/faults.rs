@@ -1,7 +1,6 @@
-//! Faults of a machine's guard, PostgreSQL and disk.
+//! Injects faults into a machine's guard, PostgreSQL and disk.
 //!
-//! Owns what all faults that go on make of a machine. They overlap in any order, so its state is
-//! worked out anew from those that go on.
+//! Faults overlap in any order, so the machine's state is always recomputed from all active faults.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,25 +13,25 @@ use super::files::Files;
 use super::machine::{Inner, Machine};
 use super::settings::member_of;
 
-/// Faults that go on, by their place in the plan.
+/// Active faults, by their index in the schedule.
 #[derive(Debug, Default)]
 pub(super) struct Active {
     kinds: BTreeMap<usize, Kind>,
-    /// What was made of the processes.
+    /// Processes that faults have stopped.
     stopped: Stopped,
     guard_stopped: bool,
-    /// Whether the postmaster stands still until it is killed.
+    /// Whether the postmaster hangs until it is killed.
     hung: bool,
     replay_held: bool,
     /// Whether promotions fail until the end of the run.
     never_promotes: bool,
-    /// Since when the machine is suspended.
+    /// Time at which the machine was suspended.
     suspended: Option<BootTime>,
     /// The last snapshot of the data directory and the record.
     snapshot: Option<(DataDir, Files)>,
 }
 
-/// What faults make of the disk.
+/// Returns the disk behavior that the active faults cause.
 fn disk(kinds: &BTreeMap<usize, Kind>) -> Disk {
     let mut made = Disk::default();
     for kind in kinds.values() {
@@ -50,7 +49,7 @@ fn disk(kinds: &BTreeMap<usize, Kind>) -> Disk {
     made
 }
 
-/// Which processes faults stop, and whether the guard is among them.
+/// Returns the PostgreSQL processes that the active faults stop, and whether they stop the guard.
 fn stopped(kinds: &BTreeMap<usize, Kind>) -> (Stopped, bool) {
     let (mut made, mut guard) = (Stopped::default(), false);
     for kind in kinds.values() {
@@ -67,19 +66,19 @@ fn stopped(kinds: &BTreeMap<usize, Kind>) -> (Stopped, bool) {
 }
 
 impl Active {
-    /// Whether the fault with this number still lasts.
+    /// Checks whether the fault with this index is still active.
     pub(super) fn is_active(&self, number: usize) -> bool {
         self.kinds.contains_key(&number)
     }
 
-    /// No process is left.
+    /// Called when no process of the tree is left.
     pub(super) fn tree_ended(&mut self) {
         self.hung = false;
     }
 }
 
 impl Machine {
-    /// A fault begins here.
+    /// Starts a fault on this machine.
     pub(super) fn begin_fault(&self, number: usize, kind: &Kind) {
         self.with(|inner, now| {
             let server = &mut inner.host.server;
@@ -103,7 +102,7 @@ impl Machine {
                 Kind::WipeDisk { what, .. } => wipe(inner, *what),
                 Kind::DamageWal { records, .. } => {
                     if let Some(dir) = server.dir_mut() {
-                        // The server would not start with damage before these.
+                        // The server would not start with damage before these LSNs.
                         let needed = dir.control.checkpoint.max(dir.control.min_recovery);
                         dir.wal.damage(needed, *records as usize);
                     }
@@ -127,7 +126,7 @@ impl Machine {
         self.work_out();
     }
 
-    /// A fault that lasts ends.
+    /// Ends an ongoing fault.
     pub(super) fn end_fault(&self, number: usize) {
         self.with(|inner, now| {
             let over = inner.active.kinds.remove(&number);
@@ -151,7 +150,7 @@ impl Machine {
             if server.env().disk != disk {
                 server.set_disk(now, disk);
             }
-            // Processes that were started since are not stopped.
+            // Processes that started after the pause are not stopped.
             if inner.active.stopped != stopped {
                 inner.active.stopped = stopped;
                 server.set_stopped(now, stopped);
@@ -176,27 +175,26 @@ impl Machine {
         });
     }
 
-    /// Whether a promotion fails now.
+    /// Checks whether a fault makes promotions fail.
     pub(super) fn fails_promotion(&self) -> bool {
         let fails = |kind: &Kind| matches!(kind, Kind::FailingPromotion { .. });
         let inner = self.lock();
         inner.active.never_promotes || inner.active.kinds.values().any(fails)
     }
 
-    /// Whether PostgreSQL's settings cannot be changed.
+    /// Checks whether a fault prevents changes to PostgreSQL's settings.
     pub(super) fn keeps_settings(&self) -> bool {
         let keeps = |kind: &Kind| matches!(kind, Kind::FailingSettings { .. });
         self.lock().active.kinds.values().any(keeps)
     }
 
-    /// What PostgreSQL would say of itself, for who watches from outside; `None` where it takes no
-    /// statements.
+    /// Returns PostgreSQL's status for an outside observer, or `None` if it accepts no statements.
     pub fn look(&self) -> Option<Status> {
         self.lock().host.server.status().ok()
     }
 }
 
-/// Whose connections are meant; `None` is everybody's.
+/// Returns the member whose connections a fault targets, or `None` for all members.
 fn member_meant(who: Option<Who>) -> Option<MemberName> {
     match who {
         Some(Who::Node(node)) => Some(Topology::member_name(node)),
@@ -204,7 +202,7 @@ fn member_meant(who: Option<Who>) -> Option<MemberName> {
     }
 }
 
-/// The disk is a new one. The machine is off.
+/// Replaces the disk with an empty one, while the machine is off.
 fn wipe(inner: &mut Inner, what: Wipe) {
     if what == Wipe::Raft {
         return;
@@ -215,7 +213,7 @@ fn wipe(inner: &mut Inner, what: Wipe) {
     }
 }
 
-/// Puts the last snapshot back. The machine is off.
+/// Restores the last snapshot, while the machine is off.
 fn revert(inner: &mut Inner) {
     let Some((mut dir, mut files)) = inner.active.snapshot.clone() else { return };
     dir.slots.values_mut().for_each(|slot| slot.active = None);

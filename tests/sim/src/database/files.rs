@@ -1,7 +1,8 @@
-//! The files beside a data directory: the member's record, what runs, and what is kept aside.
+//! Simulated files next to a data directory: the member record, the run state and set-aside data
+//! directories.
 //!
-//! Owns what of them survives. The record is replaced atomically and synced; one that was written
-//! and not synced is there until the machine loses its power.
+//! The module models which of them survive a crash. The record is replaced atomically and synced. A
+//! record that is written but not synced lasts until the machine loses power.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,51 +19,51 @@ use super::machine::Machine;
 use crate::Rt;
 use crate::raft::AsyncRuntime as _;
 
-/// When the kernel writes what nobody has synced: `dirty_expire_centisecs` at most.
+/// Time after which the kernel writes back unsynced data: at most `dirty_expire_centisecs`.
 const WRITE_BACK: Duration = Duration::from_secs(20);
 
-/// The files of a member.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Files {
     record: Option<MemberRecord>,
-    /// What a crash of the machine leaves of it.
+    /// Version of the record that survives a machine crash.
     synced: Option<MemberRecord>,
     run: Option<RunState>,
     /// The newest epoch whose primary was followed with this data directory.
     pub followed: Epoch,
-    /// What has begun to change the data directory, and did not finish.
+    /// Operation that started to modify the data directory and did not finish.
     pub incomplete: Option<String>,
-    /// Whether a process tree ever ran here: the guard has written so.
+    /// Whether a process tree ever ran here, as recorded by the guard.
     pub ran: bool,
-    /// Data directories kept aside, oldest first.
+    /// Set-aside data directories, oldest first.
     pub aside: Vec<Aside>,
 }
 
 impl Files {
-    /// The record, as a process finds it.
+    /// Returns the record as a process would read it.
     pub fn record(&self) -> Option<&MemberRecord> {
         self.record.as_ref()
     }
 
-    /// What runs under this guard, if that was remembered.
+    /// Returns the saved run state of this guard, if any.
     pub fn run(&self, guard: &GuardId) -> Option<RunState> {
         self.run.clone().filter(|run| run.guard == *guard)
     }
 
-    /// The machine has lost its power. Marks of unfinished changes are synced before those begin.
+    /// Simulates a power loss. Markers of unfinished changes survive, since they are synced before
+    /// the change starts.
     pub fn crash(&mut self) {
         self.record.clone_from(&self.synced);
         self.run = None;
     }
 
-    /// The disk is a new one.
+    /// Simulates a new, empty disk.
     pub fn wipe(&mut self) {
         *self = Self::default();
     }
 }
 
-/// The order in which the record is written. A write that its caller has given up goes on: it must
-/// not land after a later one.
+/// Orders writes of the record. A write continues after its caller abandons it, and must not land
+/// after a later one.
 #[derive(Debug, Default)]
 pub(super) struct Turn {
     newest: AtomicU64,
@@ -82,8 +83,8 @@ impl Machine {
             if turn.newest.load(Ordering::SeqCst) != number {
                 return Err(Error::NotReady("a later write has overtaken this".to_owned()));
             }
-            // It has its name, and whoever reads it finds it; that the name is on disk takes the
-            // directory's sync.
+            // After the rename, readers see the new record. It is durable only once the directory
+            // is synced.
             machine.lock().files.record = Some(record.clone());
             if without(Mutant::RecordNotSynced) {
                 machine.write_back(record);
@@ -99,7 +100,7 @@ impl Machine {
         write.await.map_err(|_| Error::Machine("a file operation was not finished".to_owned()))?
     }
 
-    /// What was not synced comes to the disk by itself in the end.
+    /// Simulates the kernel's eventual write-back of an unsynced record.
     fn write_back(&self, record: MemberRecord) {
         let machine = self.clone();
         let scope = self.lock().scope;
@@ -112,7 +113,7 @@ impl Machine {
         }));
     }
 
-    /// Writes what runs. It is not synced.
+    /// Writes the run state, without syncing it.
     pub(super) async fn write_run(&self, run: &RunState) -> Result<(), Error> {
         self.write_disk(false).await?;
         self.lock().files.run = Some(run.clone());

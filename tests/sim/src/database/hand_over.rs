@@ -1,4 +1,5 @@
-//! The ordered stop. The order of the steps is production's (`crate::agent::steps`).
+//! Clean shutdown of a simulated database, including for a switchover. The sequence of steps is
+//! production's.
 
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -18,7 +19,7 @@ use super::{Result, SimDatabase};
 use crate::raft::AsyncRuntime as _;
 use crate::{Rt, SimClock};
 
-/// How long a standby may take to stop in order.
+/// Timeout for a standby's clean shutdown.
 const STOP: Duration = Duration::from_secs(5);
 
 impl SimDatabase {

@@ -1,4 +1,5 @@
-//! A clone of a standby, as its primary sees it: a client with the member's name and slot that acknowledges all WAL.
+//! Simulated clone of a standby, as its primary sees it: a client with the member's name and slot
+//! that acknowledges all WAL.
 
 use std::time::Duration;
 
@@ -12,14 +13,14 @@ use super::settings::name_of;
 use crate::Rt;
 use crate::raft::AsyncRuntime as _;
 
-/// How often the clone reconnects or acknowledges.
+/// Interval at which the clone reconnects or acknowledges.
 const INTERVAL: Duration = Duration::from_millis(10);
-/// Its number as a dialler. Servers are numbered from 1.
+/// The clone's ID as a connection initiator. Servers are numbered from 1.
 const DIALLER: u32 = 0;
 
 impl Machine {
-    /// Runs a clone of `member` against this machine's server while the fault with this number lasts, or until the member
-    /// has its slot back: by then the alarm has made the operator stop the clone.
+    /// Runs a clone of `member` against this machine's server until the given fault ends or the
+    /// member regains its slot. By then, the alarm has made the operator stop the clone.
     pub(super) fn start_clone(&self, fault: usize, member: MemberName) {
         let (machine, scope) = (self.clone(), self.lock().scope);
         drop(exec::spawn_on(scope, async move {
@@ -54,7 +55,7 @@ impl Machine {
     }
 }
 
-/// Connects if the member's slot is free, and acknowledges all that the primary has flushed.
+/// Connects if the member's slot is free, and acknowledges all WAL that the primary has flushed.
 fn acknowledge(server: &mut Server, now: BootTime, conn: Conn, member: &MemberName) {
     let (Ok(status), Some(dir)) = (server.status(), server.dir()) else { return };
     let Some((timeline, _)) = dir.wal.logs().last().filter(|_| !status.in_recovery) else { return };

@@ -1,4 +1,4 @@
-//! Becoming and being a primary. The order of the steps is production's (`crate::agent::steps`).
+//! Promotion and primary duties of a simulated database. The sequence of steps is production's.
 
 use std::time::Duration;
 
@@ -46,7 +46,7 @@ impl SimDatabase {
         Ok(())
     }
 
-    /// Makes a slot where there is none that serves. Returns whether it was made.
+    /// Creates a slot unless a usable one exists. Returns whether it was created.
     pub(super) async fn make_slot(&self, name: &str) -> Result<bool, Error> {
         let made = |server: &mut Server, _| {
             let lost = server.dir().is_some_and(|dir| {
@@ -65,8 +65,8 @@ impl SimDatabase {
         self.machine.sql(made).await
     }
 
-    /// The first checkpoint of a primary: a diverged member can judge by `pg_rewind` only after
-    /// it. Nobody waits for it.
+    /// Starts the new primary's first checkpoint in the background. `pg_rewind` on a diverged
+    /// member works correctly only after it.
     pub(super) fn checkpoint_once(&self) {
         if std::mem::replace(&mut self.memory().checkpointed, true) {
             return;
@@ -81,13 +81,13 @@ impl SimDatabase {
 }
 
 impl Machine {
-    /// Writes one WAL record and flushes it here; returns the position behind it.
+    /// Writes one WAL record, flushes it locally and returns its end LSN.
     pub(super) async fn emit(&self) -> Result<Lsn, Error> {
         self.write_locally(STATEMENT).await?;
         Ok(self.status().await?.flushed)
     }
 
-    /// Commits a small record and has it flushed here; it waits for no standby.
+    /// Commits a small record with a local flush, without waiting for a standby.
     pub(super) async fn write_locally(&self, patience: Duration) -> Result<(), Error> {
         let asked = self.sql(|server, now| {
             let session = server.connect(now, "quorate")?;
@@ -108,7 +108,7 @@ impl Machine {
     }
 }
 
-/// `CHECKPOINT`, however long it takes.
+/// Runs `CHECKPOINT`, without a timeout.
 pub(super) async fn checkpoint(machine: &Machine) -> Result<(), Error> {
     let asked = machine.with(|inner, now| {
         let (ticket, done) = Machine::ticket(inner);
@@ -121,7 +121,7 @@ pub(super) async fn checkpoint(machine: &Machine) -> Result<(), Error> {
     }
 }
 
-/// Ends a session of our own, also where its task is dropped.
+/// Disconnects the driver's session on drop, including when its task is canceled.
 struct Ended(Machine, Pid);
 
 impl Drop for Ended {

@@ -1,7 +1,7 @@
 //! Replication connections over the simulated network.
 //!
-//! Owns which connection belongs to which walsender or walreceiver. A connection ends with the
-//! process that has it, and the other side is told by the kernel, unless the machine is gone.
+//! Maps each connection to its walsender or walreceiver. A connection closes when its process
+//! exits, and the kernel notifies the other side unless the machine is down.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 use super::machine::{Inner, Machine, REPLICATION};
 use super::registry::{Registry, Way};
 
-/// How long a connection is tried: longer than who dials waits for it.
+/// Connection timeout. It is longer than the connecting process waits.
 const CONNECT: Duration = Duration::from_secs(3);
 
 struct Link {
@@ -26,12 +26,12 @@ struct Link {
     closed: Arc<Notify>,
 }
 
-/// The connections of a machine.
+/// Replication connections of one machine.
 #[derive(Default)]
 pub(super) struct Links(BTreeMap<Conn, Link>);
 
 impl Links {
-    /// Sends a message on a connection, if it is there.
+    /// Sends a message on a connection, if it still exists.
     pub fn send(&mut self, registry: &Registry, conn: Conn, wire: Wire) {
         let Some(link) = self.0.get(&conn) else { return };
         if link.connection.send(Vec::new()).is_ok() {
@@ -39,7 +39,6 @@ impl Links {
         }
     }
 
-    /// Closes it.
     pub fn close(&mut self, conn: Conn) {
         if let Some(link) = self.0.remove(&conn) {
             link.closed.notify_one();
@@ -47,7 +46,7 @@ impl Links {
     }
 }
 
-/// The replication port of a machine.
+/// Listens on a machine's replication port.
 pub(super) fn serve(machine: &Machine, scope: ScopeId) {
     let mut incoming = net::listen(scope, REPLICATION);
     let machine = machine.clone();
@@ -72,7 +71,7 @@ pub(super) fn dial(machine: &Machine, inner: &Inner, conn: Conn, address: String
             return;
         };
         if !machine.lock().host.server.knows(conn) {
-            // It was given up meanwhile.
+            // The walreceiver abandoned the connection in the meantime.
             return;
         }
         machine.registry().put_hello(conn, hello);
@@ -84,7 +83,7 @@ pub(super) fn dial(machine: &Machine, inner: &Inner, conn: Conn, address: String
     }));
 }
 
-/// Takes a connection: who dialled says first who it is.
+/// Accepts a connection. Its first message identifies the initiator.
 async fn answer(machine: Machine, connection: Connection) {
     let Ok(name) = connection.receive().await else { return };
     let Some((dialler, number)) = name.split_first_chunk::<4>() else { return };
@@ -93,21 +92,21 @@ async fn answer(machine: Machine, connection: Connection) {
     let Some(hello) = machine.registry().take_hello(conn) else { return };
     let connection = Arc::new(connection);
     let closed = Arc::new(Notify::new());
-    // Before the server answers: its first words go out on it.
+    // Register the link first, because the server's first messages are sent on it.
     let link = Link { connection: connection.clone(), way: Way::Back, closed: closed.clone() };
     machine.lock().links.0.insert(conn, link);
     let accepted = machine.with(|inner, now| inner.host.server.accept(now, conn, &hello));
     match accepted {
         Ok(()) => carry(machine, connection, closed, conn, Way::There).await,
         Err(Refused::Silent) => {
-            // The kernel has taken the connection, and nobody reads it.
+            // The kernel has accepted the connection, but no process reads from it.
             closed.notified().await;
         }
         Err(_) => machine.lock().links.close(conn),
     }
 }
 
-/// Has the connection of a walreceiver, until it ends.
+/// Runs a walreceiver's connection until it closes.
 async fn read(machine: Machine, connection: Connection, conn: Conn, way: Way) {
     let connection = Arc::new(connection);
     let closed = Arc::new(Notify::new());
@@ -116,7 +115,7 @@ async fn read(machine: Machine, connection: Connection, conn: Conn, way: Way) {
     carry(machine, connection, closed, conn, Way::Back).await;
 }
 
-/// Forgets what nobody will read any more, also where its task is dropped.
+/// Discards a connection's unread messages on drop, including when its task is canceled.
 struct Reading<'a>(&'a Registry, Conn, Way);
 
 impl Drop for Reading<'_> {
@@ -125,7 +124,7 @@ impl Drop for Reading<'_> {
     }
 }
 
-/// Hands what arrives to the server, until the connection ends on one side.
+/// Delivers incoming messages to the server until either side closes the connection.
 async fn carry(
     machine: Machine,
     connection: Arc<Connection>,

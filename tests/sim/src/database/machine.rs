@@ -1,9 +1,8 @@
-//! The machine of a member: guard, PostgreSQL, and the files beside the data directory.
+//! Simulated machine of a member: its guard, PostgreSQL and the files next to the data directory.
 //!
-//! Owns [`Machine`], which outlives daemons, and the order of things on it: every change goes
-//! through [`Machine::with`], which lets PostgreSQL do what follows and carries its messages away.
-//! What is due later is done by a task in a scope of its own, which lives as long as the machine
-//! has power.
+//! A [`Machine`] outlives daemons. Every change goes through [`Machine::with`], which lets
+//! PostgreSQL react and dispatches its messages. Later work is done by a task in its own scope,
+//! which lives as long as the machine has power.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -33,7 +32,7 @@ use crate::node::Place;
 use crate::raft::AsyncRuntime as _;
 use crate::world::Observer;
 
-/// How long PostgreSQL's work takes on a simulated machine: what was measured on a real one.
+/// Durations of PostgreSQL's work on a simulated machine, as measured on a real one.
 pub const PACE: Pace = Pace {
     start: Span::millis(20, 120),
     recover: Span::millis(20, 350),
@@ -47,25 +46,25 @@ pub const PACE: Pace = Pace {
     orphan: Span::millis(100, 15_000),
 };
 
-/// How long a statement may take where nothing else is said, as in production.
+/// Default statement timeout, as in production.
 pub const STATEMENT: Duration = Duration::from_secs(2);
-/// How long a statement takes where nothing is wrong, in microseconds.
+/// Range of normal statement latency, in microseconds.
 const STATEMENT_US: (u64, u64) = (80, 700);
-/// How soon is looked again at what is due and does not happen.
+/// Delay before overdue work is retried.
 const HELD_UP: Duration = Duration::from_millis(1);
-/// How often a disk that hangs is looked at.
+/// Polling interval for a hung disk.
 const HUNG: Duration = Duration::from_millis(20);
 
-/// What is known of the process tree under the guard.
+/// Status of the process tree under the guard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum TreeNews {
-    /// There is none.
+    /// There is no process tree.
     Empty,
     /// The postmaster runs.
     Running,
-    /// The postmaster has ended.
+    /// The postmaster has exited.
     Ended {
-        /// How.
+        /// Description of the exit.
         how: String,
     },
 }
@@ -74,25 +73,24 @@ pub(super) struct Inner {
     pub host: Host,
     pub files: Files,
     pub links: Links,
-    /// Where everything of PostgreSQL runs.
+    /// Executor scope of all PostgreSQL tasks.
     pub scope: ScopeId,
     tickets: Ticket,
     waiting: BTreeMap<Ticket, oneshot::Sender<Outcome>>,
-    /// Who has to hear of a session's end.
+    /// Waiters to notify when a session ends.
     pub sessions: BTreeMap<Pid, Arc<Notify>>,
-    /// When the machine's task wakes next.
+    /// Next wake-up time of the machine's task.
     armed: Option<BootTime>,
     on: bool,
-    /// Work that PostgreSQL has done, for whoever looks at its processes.
+    /// Counter of PostgreSQL's work, for activity checks on its processes.
     pub work: u64,
-    /// Whether it ended for want of room since it was started last.
+    /// Whether PostgreSQL exited for lack of disk space since its last start.
     pub said_no_space: bool,
     pub tree: watch::Sender<TreeNews>,
-    /// The timeline on which it takes writes, where it does.
+    /// Timeline on which PostgreSQL accepts writes, if any.
     writes: Option<u64>,
-    /// Whether it has left recovery.
+    /// Whether PostgreSQL has left recovery.
     is_promoted: bool,
-    /// Faults that go on.
     pub active: Active,
 }
 
@@ -104,16 +102,16 @@ struct Shared {
     registry: Registry,
     inner: Mutex<Inner>,
     wake: Notify,
-    /// Grows with everything that happens.
+    /// Version counter that increases with every change.
     changes: watch::Sender<u64>,
 }
 
-/// The machine of a member. Clones are handles of one machine.
+/// Simulated machine of a member. Clones share the same machine.
 #[derive(Clone)]
 pub struct Machine(Arc<Shared>);
 
 impl Machine {
-    /// A machine with power, on which nothing has run yet.
+    /// Creates a powered-on machine on which nothing has run yet.
     pub(super) fn new(place: &Place, observer: Observer, registry: Registry) -> Self {
         let (name, id) = (Topology::member_name(place.node), place.machine);
         let seed = exec::stream(&format!("postgres/{name}")).draw();
@@ -150,12 +148,11 @@ impl Machine {
         machine
     }
 
-    /// Its member.
+    /// Returns the name of the machine's member.
     pub fn name(&self) -> &MemberName {
         &self.0.name
     }
 
-    /// The simulated machine.
     pub fn id(&self) -> MachineId {
         self.0.id
     }
@@ -164,30 +161,31 @@ impl Machine {
         &self.0.registry
     }
 
-    /// CLOCK_BOOTTIME here.
+    /// Returns this machine's `CLOCK_BOOTTIME`.
     pub fn now(&self) -> BootTime {
         BootTime::from_nanos(exec::boot_time(self.0.id))
     }
 
-    /// Its CLOCK_MONOTONIC.
+    /// Returns this machine's `CLOCK_MONOTONIC`.
     pub(super) fn awake_for(&self) -> quorate_agent::steps::Awake {
         Duration::from_nanos(exec::monotonic(self.0.id))
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, Inner> {
-        // Nothing is left half-changed by what runs under it.
+        // Code that runs under this lock never leaves the data half-updated.
         self.0.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The timeline on which it takes writes now, where it does: it runs as a primary, neither it
-    /// nor its machine is stopped, the kernel's timer has not expired, and it holds no writes back.
+    /// Returns the timeline on which PostgreSQL accepts writes, if it does. That requires a running
+    /// primary that is not read-only, with neither it nor its machine stopped and the kernel's
+    /// timer not expired.
     pub fn writes(&self) -> Option<u64> {
         let inner = self.lock();
         let runs = || exec::is_running(inner.scope) && !inner.host.is_over(self.now());
         inner.writes.filter(|_| runs())
     }
 
-    /// Something has happened that faults may wait for, and that a person wants to read.
+    /// Records a message for the run's report, and optionally an event that faults may wait for.
     pub(super) fn note(&self, event: Option<schedule::Event>, class: Class, text: String) {
         self.trace(|| text.clone());
         self.0.observer.note(Some(self.0.node), class, format!("{}: {text}", self.0.name));
@@ -196,19 +194,19 @@ impl Machine {
         }
     }
 
-    /// A step of the member that faults may wait for.
+    /// Records a step of the member that faults may wait for.
     pub(super) fn step(&self, event: schedule::Event, text: impl Into<String>) {
         self.note(Some(event), Class::Member, text.into());
     }
 
-    /// A line of the trace.
+    /// Writes a line to the trace.
     pub(super) fn trace(&self, text: impl FnOnce() -> String) {
         crate::trace(|| format!("{}: {}", self.0.name, text()));
     }
 
     // ---- power ----
 
-    /// Starts what serves this machine, in a scope of its own.
+    /// Starts the machine's background tasks in their own scope.
     fn begin(&self) {
         let scope = self.lock().scope;
         drop(exec::spawn_on(scope, pump(self.clone())));
@@ -216,15 +214,15 @@ impl Machine {
         remote::serve(self, scope);
     }
 
-    /// The power is gone, and all tasks of the machine with it. `tail` is how many records that
-    /// were not surely on disk survive.
+    /// Handles a power loss, which drops all tasks of the machine. `tail` is the number of unsynced
+    /// WAL records that survive.
     pub(super) fn power_lost(&self, tail: Tail) {
         let mut inner = self.lock();
         inner.on = false;
         inner.host.crash(tail);
         inner.files.crash();
         inner.links = Links::default();
-        // Nobody is left who could hear of it.
+        // No task is left to receive these events.
         drop(inner.host.server.take_events());
         let waiting = std::mem::take(&mut inner.waiting);
         inner.sessions.clear();
@@ -234,7 +232,7 @@ impl Machine {
         drop(waiting);
     }
 
-    /// The machine was booted.
+    /// Handles the machine's boot.
     pub(super) fn power_back(&self) {
         {
             let mut inner = self.lock();
@@ -247,11 +245,11 @@ impl Machine {
 
     // ---- changes ----
 
-    /// Changes something, and lets everything happen that follows from it now.
+    /// Applies a change and processes all its immediate consequences.
     pub(super) fn with<T>(&self, act: impl FnOnce(&mut Inner, BootTime) -> T) -> T {
         let now = self.now();
         let mut inner = self.lock();
-        // What the kernel does by the clock comes before whatever woke late.
+        // Kernel timers fire before any task that woke late.
         if inner.on && exec::is_running(inner.scope) && inner.host.is_over(now) {
             inner.host.tick(now);
         }
@@ -265,7 +263,7 @@ impl Machine {
         done
     }
 
-    /// Carries away what PostgreSQL has to tell, and has its task wake for what is due.
+    /// Dispatches PostgreSQL's events and schedules the machine's task for the next due work.
     fn settle(&self, inner: &mut Inner, now: BootTime) {
         loop {
             if inner.on && exec::is_running(inner.scope) {
@@ -301,7 +299,7 @@ impl Machine {
             Event::Close { conn } => inner.links.close(conn),
             Event::Answered { ticket, outcome } => {
                 if let Some(waiting) = inner.waiting.remove(&ticket) {
-                    // Nobody waits any more where the request was given up.
+                    // The receiver is gone if the request was abandoned.
                     let _ = waiting.send(outcome);
                 }
             }
@@ -335,7 +333,7 @@ impl Machine {
         }
     }
 
-    /// A number for a request, and how to wait for its answer.
+    /// Allocates a request ticket and a receiver for its result.
     pub(super) fn ticket(inner: &mut Inner) -> (Ticket, oneshot::Receiver<Outcome>) {
         inner.tickets += 1;
         let (sender, receiver) = oneshot::channel();
@@ -345,13 +343,13 @@ impl Machine {
 
     // ---- statements ----
 
-    /// Waits for a time drawn from this machine's stream.
+    /// Sleeps for a random duration in this range, drawn from the machine's generator.
     pub(super) async fn lag(&self, micros: (u64, u64)) {
         let micros = exec::with_rng(self.0.id, |rng| rng.between(micros.0, micros.1));
         Rt::sleep(Duration::from_micros(micros)).await;
     }
 
-    /// Runs a statement on an open session with the server here.
+    /// Runs a statement on an open session with the local server.
     pub(super) async fn sql<T>(
         &self,
         act: impl FnOnce(&mut Server, BootTime) -> Result<T, Refused>,
@@ -372,13 +370,13 @@ impl Machine {
         }
     }
 
-    /// What the server here shows.
+    /// Queries the local server's status.
     pub(super) async fn status(&self) -> Result<Status, Error> {
         self.sql(|server, _| server.status()).await
     }
 
-    /// Waits until `seen` gives a value, looking whenever anything happens here. `None` where it
-    /// does not within `limit`.
+    /// Waits until `seen` returns a value, checking after every change on the machine. Returns
+    /// `None` if `limit` passes first.
     pub(super) async fn until<T>(
         &self,
         limit: Duration,
@@ -400,7 +398,7 @@ impl Machine {
                 Box::pin(Rt::sleep(wait)),
             ])
             .await;
-            // Whoever looks needs a moment.
+            // Each check takes as long as a statement.
             self.lag(STATEMENT_US).await;
         }
     }
@@ -415,7 +413,7 @@ impl Machine {
         }
     }
 
-    /// Waits for the disk to take a small write, synced or not.
+    /// Waits for a small disk write, with or without a sync.
     pub(super) async fn write_disk(&self, sync: bool) -> Result<(), Error> {
         self.lag((20, 200)).await;
         let disk = || -> Disk { self.lock().host.server.env().disk };
@@ -434,12 +432,12 @@ impl Machine {
     }
 }
 
-/// A step that did not end: whether it was done is not known.
+/// Returns the error for a step that timed out, with an unknown outcome.
 pub(super) fn timed_out(what: impl Into<String>, after: Duration) -> Error {
     Error::TimedOut { what: what.into(), seconds: after.as_secs_f64().ceil() as u64 }
 }
 
-/// What a refused statement means for a step that can simply be taken again.
+/// Converts a rejected statement into the error of a step that can safely be retried.
 pub(super) fn refused(why: Refused) -> Error {
     match why {
         Refused::NotRunning | Refused::Starting | Refused::ShuttingDown => {
@@ -456,15 +454,15 @@ fn writes(server: &Server) -> Option<u64> {
     open.then_some(u64::from(run.log.timeline.0))
 }
 
-/// Does what is due on a machine.
+/// Background task that runs a machine's due work.
 async fn pump(machine: Machine) {
     loop {
-        // Its own look wakes nobody: the permit would wake itself, for ever.
+        // Suppress the wake-up from this task's own call, or it would wake itself forever.
         machine.with(|inner, _| inner.armed = Some(BootTime::default()));
         let soonest = machine.now().plus(HELD_UP);
         let due = {
             let mut inner = machine.lock();
-            // What is still due is held up by something: it is looked at again a little later.
+            // Work that is still due is blocked, so retry it a little later.
             inner.armed = inner.host.due().map(|at| if at <= machine.now() { soonest } else { at });
             inner.armed
         };
@@ -477,7 +475,7 @@ async fn pump(machine: Machine) {
     }
 }
 
-/// Where replication connections arrive. Applications have PostgreSQL's own port.
+/// Port for replication connections. Applications use PostgreSQL's own port.
 pub(super) const REPLICATION: net::Port = crate::transport::REPLICATION;
-/// Where other members ask.
+/// Port for queries from other members.
 pub(super) const QUESTIONS: net::Port = 5434;

@@ -1,4 +1,4 @@
-//! What PostgreSQL says of itself, and whether it does its work.
+//! Status queries and health probes of a simulated PostgreSQL.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -81,7 +81,7 @@ impl SimDatabase {
 
     async fn ask_write(&self, patience: Duration) -> Answer {
         match self.machine.status().await {
-            // A standby cannot write: it is asked what was replayed.
+            // A standby cannot write, so the probe only queries its replay status.
             Ok(status) if status.in_recovery => return Answer::Ok { flushed: None },
             Ok(_) => {}
             Err(Error::TimedOut { .. }) => {
@@ -104,7 +104,7 @@ impl SimDatabase {
             return Vitals::UNKNOWN;
         }
         let (stopped, disk) = (inner.host.server.stopped(), inner.host.server.env().disk);
-        // A process that gets to run does a little work from time to time.
+        // A process that is not stopped does a little work from time to time.
         inner.work += 1;
         let work = inner.work;
         let seen = |stopped: bool| match stopped {
@@ -141,7 +141,8 @@ impl SimDatabase {
     }
 }
 
-/// Standbys are found by the slots that they hold: what they call themselves proves nothing.
+/// Standbys are identified by the slots that they hold, since their `application_name` proves
+/// nothing.
 fn seen_primary(status: &Status, known: &Walsenders) -> Seen {
     let mut standbys = BTreeMap::new();
     for walsender in &status.walsenders {

@@ -1,4 +1,4 @@
-//! The process tree: guard and postmaster.
+//! Starts, reattaches to and kills the simulated process tree: guard and postmaster.
 
 use std::time::Duration;
 
@@ -17,15 +17,15 @@ use super::{Memory, SimDatabase};
 use crate::Rt;
 use crate::raft::AsyncRuntime as _;
 
-/// Longest wait for the proof that a tree is empty.
+/// Timeout for the proof that a process tree is empty.
 const PROOF: Duration = Duration::from_secs(10);
-/// How long the guard may take to answer.
+/// Timeout for the guard's response.
 const GUARD: Duration = Duration::from_secs(1);
-/// From a kill until no process is left: 14 to 22 ms were measured.
+/// Time from a kill until no process is left, in microseconds. Real measurements gave 14 to 22 ms.
 const DEATH_US: (u64, u64) = (8_000, 22_000);
 
-/// Takes away histories that a starting server would take for its own although it has no WAL of
-/// them (`remove_unwritten` of production's `postgres::history`).
+/// Removes history files that a starting server would adopt although it has no WAL of their
+/// timelines, as production does.
 fn remove_unwritten(dir: &mut DataDir) -> Vec<Timeline> {
     let own = dir.control.newest_timeline();
     let mut newest = dir.histories.newest(own);
@@ -43,7 +43,7 @@ fn guard_id(inner: &Inner) -> Option<GuardId> {
 }
 
 impl SimDatabase {
-    /// Whether the tree of our guard runs.
+    /// Returns the attached guard, or an error if its tree is not running.
     pub(super) fn running(&self) -> Result<GuardId, Error> {
         let running = *self.tree.borrow() == Tree::Running;
         let guard = self.memory().guard.clone().filter(|_| running);
@@ -57,13 +57,13 @@ impl SimDatabase {
         }
     }
 
-    /// Takes the guard as ours, and tells how its tree goes on from here.
+    /// Attaches to the guard and publishes the status of its tree from now on.
     fn adopt(&self, guard: GuardId) {
         let mut news = self.machine.lock().tree.subscribe();
         self.memory().guard = Some(guard.clone());
         self.tree.send_replace(Tree::Running);
         let (tree, memory) = (self.tree.clone(), self.shared_memory());
-        // Ends with the tree.
+        // The task exits with the tree.
         drop(Rt::spawn(async move {
             let over = news.wait_for(|news| *news != TreeNews::Running).await;
             let how = match &over {
@@ -81,7 +81,7 @@ impl SimDatabase {
         }));
     }
 
-    /// Waits until the guard answers; one that is stopped does not.
+    /// Waits for the guard to respond. A stopped guard times out.
     pub(super) async fn ask_guard(&self) -> Result<(), Error> {
         self.machine.lag((60, 600)).await;
         let answers = || self.machine.lock().host.guard().is_none_or(|g| g.answers);
@@ -116,7 +116,7 @@ impl SimDatabase {
                 Ok(Ok(Attached { guard: id, fencing, kill_at, run }))
             }
             Some(id) => {
-                // Remains only: what has begun to end is never run again.
+                // Only remnants are left. A tree that has started to exit is never resumed.
                 self.memory().guard = Some(id);
                 self.kill().await?;
                 Ok(Err(self.prove_empty().await?))
@@ -156,7 +156,7 @@ impl SimDatabase {
             }
             let removed = remove_unwritten(dir);
             dir.conf = settings.clone();
-            // It never starts as a primary.
+            // PostgreSQL never starts as a primary.
             dir.standby_signal = true;
             drop(inner);
             if !removed.is_empty() {
@@ -198,7 +198,7 @@ impl SimDatabase {
                 Ok(Started { guard, fencing: Fencing::PidNamespace })
             }
             Err(why) => {
-                // It is adopted all the same, so that the caller's proof finds what is left of it.
+                // Attach to the guard anyway, so that the proof covers any remaining processes.
                 let guard = guard_id(&self.machine.lock());
                 self.memory().guard = guard;
                 self.tree.send_replace(Tree::Ending { how: why.clone() });
@@ -209,7 +209,7 @@ impl SimDatabase {
         }
     }
 
-    /// Moves the kernel's deadline.
+    /// Moves the deadline of the kernel's timer.
     pub(super) async fn arm(&self, guard: &GuardId, at: BootTime) -> Result<(), Error> {
         if self.memory().guard.as_ref() != Some(guard) {
             return Err(Error::Failed(format!("no process tree of {guard:?} is there")));
@@ -222,7 +222,7 @@ impl SimDatabase {
         }
     }
 
-    /// Kills the tree through the guard; with the guard where that does not answer.
+    /// Kills the tree through the guard, or kills the guard too if it does not respond.
     pub(super) async fn kill(&self) -> Result<(), Error> {
         if self.memory().guard.is_none() {
             return Ok(());
@@ -263,7 +263,8 @@ impl SimDatabase {
         self.tree.send_replace(Tree::None);
     }
 
-    /// Where no guard can be asked: what it has written tells whether anything ever ran.
+    /// Proves the tree empty without a guard to query. The guard's file shows whether anything ever
+    /// ran.
     async fn prove_without_guard(&self) -> Result<Emptiness, Error> {
         self.machine.lag((200, 2_000)).await;
         let (ran, runs) = {
@@ -271,14 +272,14 @@ impl SimDatabase {
             (inner.files.ran, inner.host.server.run().is_some())
         };
         if runs {
-            // The guard is dead, and so its tree has to be.
+            // The guard is dead, so its tree must be dead too.
             self.machine.with(|inner, _| inner.host.kill());
             self.machine.lag(DEATH_US).await;
         }
         Ok(if ran { Emptiness::Proven } else { Emptiness::Assumed })
     }
 
-    /// Waits until the postmaster has ended. Returns whether it has.
+    /// Waits up to `wait` for the postmaster to exit. Returns whether it did.
     pub(super) async fn ends_within(&self, wait: Duration) -> bool {
         let mut tree = self.tree.subscribe();
         runtime::first_of(vec![
@@ -292,7 +293,7 @@ impl SimDatabase {
         .await
     }
 
-    /// Kills the tree and waits until the postmaster has ended.
+    /// Kills the tree and waits for the postmaster to exit.
     pub(super) async fn kill_and_wait(&self) -> Result<(), Error> {
         self.kill().await?;
         match self.ends_within(PROOF).await {
@@ -303,7 +304,7 @@ impl SimDatabase {
 }
 
 impl Machine {
-    /// Whether the guard's process tree runs, for who watches from outside.
+    /// Checks whether the guard's process tree is running, for an outside observer.
     pub fn runs(&self) -> bool {
         self.lock().host.server.run().is_some()
     }

@@ -1,7 +1,7 @@
-//! What all machines share: who is where, and what travels as a value.
+//! Registry shared by all simulated machines: host addresses and in-flight values.
 //!
-//! The simulated network carries bytes, and decides what is late or lost. Values that are large or
-//! have no encoding stay here meanwhile, and the bytes name them.
+//! The simulated network carries bytes and decides what is delayed or lost. Values that are large
+//! or have no encoding stay here while in flight, and the bytes refer to them.
 
 use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
@@ -13,12 +13,12 @@ use quorate_world::pg::stream::{Hello, Wire};
 
 type Value = Box<dyn Any + Send>;
 
-/// Which way a message goes on a replication connection.
+/// Direction of a message on a replication connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Way {
-    /// From who dialled.
+    /// From the side that opened the connection.
     There,
-    /// To who dialled.
+    /// To the side that opened the connection.
     Back,
 }
 
@@ -32,7 +32,7 @@ struct Inner {
     cancelled: Vec<u64>,
 }
 
-/// What all machines share. Clones are handles of one registry.
+/// State shared by all machines. Clones are handles to the same registry.
 #[derive(Clone, Default)]
 pub(super) struct Registry(Arc<Mutex<Inner>>);
 
@@ -41,18 +41,18 @@ impl Registry {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From now on this host is on this machine.
+    /// Maps a host name to a machine.
     pub fn host(&self, host: &str, machine: MachineId) {
         self.lock().hosts.insert(host.to_owned(), machine);
     }
 
-    /// The machine of a `host:port`.
+    /// Resolves `host:port` to its machine.
     pub fn find(&self, address: &str) -> Option<MachineId> {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         self.lock().hosts.get(host).copied()
     }
 
-    /// Keeps a value until it is taken; returns its number.
+    /// Stores a value until it is taken, and returns its ID.
     pub fn put<T: Any + Send>(&self, value: T) -> u64 {
         let mut inner = self.lock();
         inner.next += 1;
@@ -61,18 +61,18 @@ impl Registry {
         number
     }
 
-    /// Takes a value out.
+    /// Removes and returns a stored value.
     pub fn take<T: Any + Send>(&self, number: u64) -> Option<T> {
         let value = self.lock().values.remove(&number)?;
         value.downcast().ok().map(|value| *value)
     }
 
-    /// The waits of these rows' commits were given up.
+    /// Records rows whose commit stopped waiting for synchronous standbys.
     pub fn cancelled(&self, rows: Vec<u64>) {
         self.lock().cancelled.extend(rows);
     }
 
-    /// Those rows since this was asked last.
+    /// Returns the rows recorded as canceled since the last call.
     pub fn take_cancelled(&self) -> Vec<u64> {
         std::mem::take(&mut self.lock().cancelled)
     }
@@ -85,17 +85,17 @@ impl Registry {
         self.lock().hellos.remove(&conn)
     }
 
-    /// Puts a message behind those that are on their way.
+    /// Appends a message to the in-flight queue.
     pub fn post(&self, conn: Conn, way: Way, wire: Wire) {
         self.lock().wires.entry((conn, way)).or_default().push_back(wire);
     }
 
-    /// Takes the one that arrives.
+    /// Removes and returns the oldest in-flight message.
     pub fn arrive(&self, conn: Conn, way: Way) -> Option<Wire> {
         self.lock().wires.get_mut(&(conn, way))?.pop_front()
     }
 
-    /// Nobody reads these any more.
+    /// Discards the in-flight messages of a direction that has no reader left.
     pub fn forget(&self, conn: Conn, way: Way) {
         self.lock().wires.remove(&(conn, way));
     }

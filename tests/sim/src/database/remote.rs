@@ -1,7 +1,7 @@
-//! Questions to the server of another member, over the network.
+//! Queries to another member's server over the simulated network.
 //!
-//! Owns what can be asked (`src/postgres/remote.rs` in production, and what `pg_basebackup` and
-//! `pg_rewind` fetch). A server that is stopped does not answer; one that does not run refuses.
+//! Covers production's remote queries and the data that `pg_basebackup` and `pg_rewind` fetch. A
+//! suspended server does not respond. A server that is not running refuses the connection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,30 +21,30 @@ use serde::{Deserialize, Serialize};
 use super::SimDatabase;
 use super::machine::{Inner, Machine, QUESTIONS, refused, timed_out};
 
-/// What can be asked.
+/// A request to a remote server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Question {
-    /// Where the server is.
+    /// Gets the server's system identifier, timeline and flush LSN.
     Place,
-    /// What it follows.
+    /// Gets the server's role, epoch and WAL receiver state.
     Standing,
-    /// A slot.
+    /// Gets the state of a replication slot.
     Slot { name: String },
-    /// Whether it has the WAL at a position.
+    /// Checks whether the server has the WAL segment that contains an LSN.
     HasWal { lsn: Lsn },
-    /// To make a slot, where there is none.
+    /// Creates a replication slot if it does not exist.
     MakeSlot { name: String },
-    /// To begin a base backup: on a primary with a checkpoint.
+    /// Starts a base backup. A primary runs a checkpoint first.
     BeginBackup,
-    /// To send a part of it.
+    /// Transfers one chunk of a data directory.
     Send,
-    /// To end it, and send the rest.
+    /// Ends the base backup and transfers the rest.
     EndBackup { backup: u64 },
-    /// All that a rewind reads.
+    /// Gets everything that a rewind reads from its source.
     RewindSource,
 }
 
-/// What is answered.
+/// A response from a remote server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Reply {
     Place(Place),
@@ -52,22 +52,22 @@ pub(super) enum Reply {
     Slot(Option<Slot>),
     HasWal(bool),
     Done,
-    /// A value that the registry has.
+    /// ID of a value in the registry.
     Value(u64),
-    /// The server does not take connections.
+    /// The server is not accepting connections.
     NotNow(String),
-    /// It refuses.
+    /// The server rejected the request.
     Refused(String),
 }
 
-/// A member's slot on another.
+/// State of a member's replication slot on a remote server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Slot {
     pub active: bool,
     pub lost: bool,
 }
 
-/// Serves questions on a machine.
+/// Serves remote queries on a machine.
 pub(super) fn serve(machine: &Machine, scope: ScopeId) {
     let machine = machine.clone();
     net::serve(
@@ -109,7 +109,7 @@ fn reply(
     let server = &mut inner.host.server;
     let stopped = server.stopped();
     if stopped.all || stopped.postmaster {
-        // Each question opens a connection of its own.
+        // Each query opens a new connection.
         return Err(Refused::Silent);
     }
     let status = server.status()?;
@@ -177,7 +177,7 @@ async fn begin_backup(machine: &Machine) -> Option<Reply> {
     })
 }
 
-/// Another member's server.
+/// Client for another member's server.
 pub(super) struct Remote<'a> {
     machine: &'a Machine,
     to: Option<MachineId>,
@@ -244,7 +244,7 @@ impl<'a> Remote<'a> {
         self.ask(Question::MakeSlot { name: name.to_owned() }, deadline).await.map(drop)
     }
 
-    /// Begins a base backup; returns its number.
+    /// Starts a base backup and returns its ID.
     pub async fn begin_backup(&self, deadline: Duration) -> Result<u64, Error> {
         match self.ask(Question::BeginBackup, deadline).await? {
             Reply::Value(backup) => Ok(backup),
@@ -252,7 +252,7 @@ impl<'a> Remote<'a> {
         }
     }
 
-    /// Fetches a part of a copy. What was lost on the way is sent again until `deadline`.
+    /// Fetches one chunk of a copy, retrying lost messages until `deadline`.
     pub async fn fetch_part(&self, deadline: Duration) -> Result<(), Error> {
         let end = self.machine.now().plus(deadline);
         loop {
@@ -263,7 +263,7 @@ impl<'a> Remote<'a> {
         }
     }
 
-    /// Ends a base backup, and fetches the copy.
+    /// Ends a base backup and fetches the copy.
     pub async fn end_backup(&self, backup: u64, deadline: Duration) -> Result<DataDir, Error> {
         match self.ask(Question::EndBackup { backup }, deadline).await? {
             Reply::Value(number) => self.value(number),
@@ -271,7 +271,7 @@ impl<'a> Remote<'a> {
         }
     }
 
-    /// Fetches what a rewind reads.
+    /// Fetches the data that a rewind reads from its source.
     pub async fn rewind_source(&self, deadline: Duration) -> Result<Source, Error> {
         match self.ask(Question::RewindSource, deadline).await? {
             Reply::Value(number) => self.value(number),
@@ -281,13 +281,13 @@ impl<'a> Remote<'a> {
 
     fn value<T: std::any::Any + Send>(&self, number: u64) -> Result<T, Error> {
         let value = self.machine.registry().take(number);
-        // A reply that came twice: the first had it.
+        // The reply was duplicated, and the first copy took the value.
         value.ok_or_else(|| Error::Failed("the connection is lost".to_owned()))
     }
 }
 
 impl Asker for SimDatabase {
-    /// Its address.
+    /// The remote server's address.
     type Remote = String;
 
     fn now(&self) -> Awake {

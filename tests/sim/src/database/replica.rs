@@ -1,4 +1,4 @@
-//! Data directories, and following a primary: initdb, follow, rewind, copy.
+//! Simulated data directory operations: initdb, following a primary, rewind and clone.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,18 +23,18 @@ use super::seal::lineage_of;
 use super::settings::Role;
 use crate::Rt;
 
-/// How long a part of a copy may be lost on the way: `tcp_user_timeout`.
+/// Maximum time to retry a lost chunk of a copy. Models `tcp_user_timeout`.
 const PART: Duration = Duration::from_secs(20);
-/// In how many parts a directory is fetched, at least and at most.
+/// Minimum and maximum number of chunks in which a directory is fetched.
 const PARTS: (u64, u64) = (3, 20);
-/// How long each takes, in microseconds.
+/// Range of the transfer time per chunk, in microseconds.
 const PART_US: (u64, u64) = (20_000, 400_000);
-/// What a data directory is said to weigh.
+/// Reported size of a data directory.
 const BYTES: u64 = 64 << 20;
-/// How many replaced directories are kept.
+/// Maximum number of replaced data directories to keep.
 const ASIDE_MAX: usize = 2;
 
-/// Marks the data directory as unfinished until it is told that all went well.
+/// Marks the data directory as incomplete until the operation explicitly clears the mark.
 struct Unfinished<'a>(&'a Machine);
 
 impl<'a> Unfinished<'a> {
@@ -68,8 +68,8 @@ impl SimDatabase {
             inner.files.record().is_some_and(|r| r.data == DataMark::Initialising)
         };
         if let (true, Data::Present { system_id }) = (begun, self.inspect().await?) {
-            // It gets its name as the last step of all: this is our own, finished, and only its
-            // record was not written.
+            // The directory gets its final name in the last step, so this one is ours and complete.
+            // Only its record was not written.
             return Ok(system_id);
         }
         self.machine.lag((600_000, 2_500_000)).await;
@@ -99,7 +99,7 @@ impl SimDatabase {
         Ok(())
     }
 
-    /// As `postgres::history::astray` of production.
+    /// Rejects a data directory that knows a timeline outside the lineage, as production does.
     fn refuse_astray(&self, duty: &FollowDuty) -> Result<(), Error> {
         let inner = self.machine.lock();
         let Some(dir) = inner.host.server.dir() else { return Ok(()) };
@@ -116,7 +116,8 @@ impl SimDatabase {
         }
     }
 
-    /// Notes that the primary of this epoch is followed, with record of it or without.
+    /// Records that this member follows the primary of the duty's epoch, whether or not it has a
+    /// WAL record of that epoch.
     pub(super) fn note_followed(&self, duty: &FollowDuty) {
         let mut inner = self.machine.lock();
         inner.files.followed = inner.files.followed.max(duty.epoch);
@@ -159,7 +160,7 @@ impl SimDatabase {
         };
         let mut dir = dir;
         if !clean {
-            // From here on it is not what it was, also where the rewind is not begun.
+            // From here on the directory is modified, even if the rewind never starts.
             let mark = Unfinished::begin(&self.machine, "crash recovery before pg_rewind");
             self.machine.lag((200_000, 2_000_000)).await;
             self.machine.write_disk(true).await?;
@@ -190,7 +191,8 @@ impl SimDatabase {
             Fetched::Failed { why, touched: false } => {
                 mark.done();
                 let lost = why.contains("connection") || why.contains("within");
-                // Its own recovery wrote a checkpoint of its own: it is not what it was before.
+                // Crash recovery writes a checkpoint, so a directory that needed it is no longer
+                // untouched.
                 Ok(match lost && clean {
                     true => Rewound::Untouched { why },
                     false => Rewound::Impossible { why },
@@ -221,7 +223,7 @@ impl SimDatabase {
         if let Err(e) = self.fetch_parts(&remote, &|_, _| {}).await {
             return failed(e, true);
         }
-        // What the source has at the end is what its control file and its WAL say.
+        // The result depends on the source's control file and WAL at the end of the transfer.
         let source = match remote.rewind_source(QUESTION).await {
             Ok(source) => source,
             Err(e) => return failed(e, true),
@@ -232,7 +234,7 @@ impl SimDatabase {
         if let Err(e) = self.machine.write_disk(true).await {
             return failed(e, true);
         }
-        // Nothing of foreign timelines is left: their numbers can be those of epochs to come.
+        // Remove all foreign timelines: future epochs may reuse their IDs.
         let lineage: Vec<_> = duty.lineage.0.iter().map(|e| e.epoch.timeline()).collect();
         let newest = lineage.last().copied().unwrap_or_default();
         dir.wal.retain(|t| lineage.contains(&t));
@@ -244,7 +246,7 @@ impl SimDatabase {
         Fetched::Done
     }
 
-    /// Fetches all parts of a directory, telling how far it is.
+    /// Fetches all chunks of a directory and reports progress.
     async fn fetch_parts(&self, remote: &Remote<'_>, tell: &Tell<'_>) -> Result<(), Error> {
         let parts = exec::with_rng(self.machine.id(), |rng| rng.between(PARTS.0, PARTS.1));
         for part in 1..=parts {
@@ -259,7 +261,7 @@ impl SimDatabase {
         Ok(())
     }
 
-    /// What rules a rewind out before anything is touched.
+    /// Returns the reason why a rewind is impossible, checked before anything is modified.
     fn unfit(&self, duty: &FollowDuty, source: SystemId) -> Option<String> {
         let inner = self.machine.lock();
         let dir = inner.host.server.dir()?;
@@ -277,8 +279,8 @@ impl SimDatabase {
         if inner.files.record().is_none_or(|r| r.data != DataMark::Foreign) {
             return None;
         }
-        // `pg_rewind` finds where two logs part by the numbers of their timelines: where a number
-        // of the foreign ones was granted since, it would find the wrong place.
+        // `pg_rewind` finds the divergence point by timeline ID. If a foreign timeline's ID has
+        // since been granted as an epoch, it would find the wrong point.
         let own = control.newest_timeline();
         let lineage = lineage_of(dir, own);
         if duty.lineage.0.iter().any(|e| e.epoch == own.epoch()) {
@@ -325,7 +327,7 @@ impl SimDatabase {
         self.install(copy);
         self.machine.step(Event::CopyDone, format!("it is copied from {address}"));
         if let Some(standby) = standby {
-            // One that follows another primary by now may have given WAL of that.
+            // A source standby that now follows another primary may have sent that primary's WAL.
             source::check_promise(self, duty, standby).await?;
         }
         if timeline > duty.epoch.timeline() {
@@ -334,7 +336,7 @@ impl SimDatabase {
         Ok(system_id)
     }
 
-    /// Puts a copy in its place, and keeps what was there aside.
+    /// Installs a copy as the data directory and sets the old directory aside.
     fn install(&self, copy: DataDir) {
         let at_unix_ms = exec::now() / 1_000_000;
         self.machine.with(|inner, _| {

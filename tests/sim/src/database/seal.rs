@@ -1,4 +1,4 @@
-//! Sealing the running standby, and where the epochs of a log begin.
+//! Sealing of a running standby, and the start LSN of each epoch in its WAL.
 
 use quorate_agent::driver::{Error, Position};
 use quorate_agent::steps;
@@ -11,12 +11,12 @@ use super::SimDatabase;
 use super::server::Session;
 use crate::Rt;
 
-/// The lineage of a timeline, from its history.
+/// Builds the lineage of a timeline from its history.
 pub(super) fn lineage(history: &History) -> Lineage {
     let mut bound = Lsn(u64::MAX);
     let mut kept: Vec<Entry> = Vec::new();
     for (timeline, start) in history.newest_first() {
-        // An ancestor that was followed but never reached begins behind its own end.
+        // An ancestor that was followed but never reached starts after its own end.
         if start <= bound {
             bound = start;
             kept.push(Entry { epoch: timeline.epoch(), start });
@@ -26,7 +26,7 @@ pub(super) fn lineage(history: &History) -> Lineage {
     Lineage(kept)
 }
 
-/// Where each epoch of a data directory's `timeline` begins.
+/// Returns the start LSN of each epoch in the history of `timeline`.
 pub(super) fn lineage_of(dir: &DataDir, timeline: Timeline) -> Lineage {
     lineage(&dir.history(timeline))
 }

@@ -1,7 +1,7 @@
-//! The modelled PostgreSQL as production's steps of a change of leadership see it.
+//! Adapter that runs production's promotion and sealing steps against the PostgreSQL model.
 //!
-//! Owns the way from their single calls to the model's. In which order they come is for production
-//! (`crate::agent::steps`).
+//! Translates each single call to the model. The production code in `crate::agent::steps` decides
+//! the order of the calls.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,13 +22,13 @@ use super::settings::{Role, SEALED_RETRY, name_of, setting_of};
 
 type Result<T> = std::result::Result<T, Error>;
 
-/// What our own sessions call themselves.
+/// `application_name` of the agent's sessions.
 const OURS: &str = "quorate";
-/// Largest distance between two timelines that is filled with placeholders.
+/// Maximum gap between two timeline IDs that is filled with placeholder history files.
 const PLACEHOLDERS_MAX: u32 = 10_000;
 
-/// Makes sure that a standby of timeline `own` takes the number `wanted` when it is promoted
-/// (`fill_below` of production's `postgres::history`).
+/// Ensures that a standby on timeline `own` gets timeline ID `wanted` when it is promoted. Mirrors
+/// production's handling of history files.
 fn fill_below(dir: &mut DataDir, own: Timeline, wanted: Timeline) -> Result<()> {
     if wanted <= own || wanted.0 - own.0 > PLACEHOLDERS_MAX {
         return Err(Error::Failed(format!("timeline {wanted} cannot follow timeline {own}")));
@@ -53,13 +53,13 @@ fn fill_below(dir: &mut DataDir, own: Timeline, wanted: Timeline) -> Result<()> 
     Ok(())
 }
 
-/// The server's clock, in microseconds.
+/// Converts the server's clock to microseconds.
 fn micros(at: BootTime) -> i64 {
     (at.as_nanos() / 1_000) as i64
 }
 
-/// What the server shows, and its data directory. Where it takes no session yet, the postmaster has to
-/// answer.
+/// Returns the server's status and data directory. If the server does not accept sessions, the
+/// rejection must come from the postmaster, so a suspended postmaster gives no response.
 fn look(server: &Server) -> std::result::Result<(Status, &DataDir), Refused> {
     match server.status() {
         Err(Refused::Starting | Refused::ShuttingDown) if server.stopped().postmaster => {
@@ -149,7 +149,7 @@ fn primary(status: Status, dir: &DataDir) -> PrimaryStatus {
     }
 }
 
-/// A session with the server of a machine.
+/// A SQL session with a machine's server.
 pub struct Session<'a>(pub(super) &'a Machine);
 
 impl steps::Server for Session<'_> {
@@ -211,7 +211,7 @@ impl steps::Server for Session<'_> {
     }
 
     async fn end_transactions(&mut self) -> Result<()> {
-        // No session of the model holds replay up.
+        // No session in the model blocks replay.
         Ok(())
     }
 

@@ -1,6 +1,4 @@
-//! Sessions of applications, and what checkers may know.
-//!
-//! Owns how a server looks to who is connected to it.
+//! Application sessions on the simulated servers, and the ground truth that checkers may read.
 
 use std::sync::Arc;
 
@@ -21,7 +19,7 @@ fn refused(why: pg::Refused) -> Refused {
     }
 }
 
-/// The role that a session shows.
+/// Returns the server role as seen by a session.
 fn role(server: &pg::Server, session: Backend) -> Result<Role, Refused> {
     if server.stopped().all {
         return Err(Refused::Silent);
@@ -69,7 +67,7 @@ impl Servers for Databases {
 
     async fn insert(&self, node: Node, session: Backend, value: Value) -> Result<Commit, Refused> {
         let machine = self.of(node)?;
-        // What processes do that are stopped, they do when they go on.
+        // Suspended processes handle the write when they resume.
         machine.awake().await;
         let (done, timeline) = machine.with(|inner, now| {
             let (ticket, done) = Machine::ticket(inner);
@@ -82,7 +80,7 @@ impl Servers for Databases {
             Ok(Outcome::AckedWithWarning) => Ok(Commit::Unconfirmed),
             Ok(Outcome::Refused(pg::Refused::NoSession)) => Err(Refused::Gone),
             Ok(Outcome::Refused(why)) => Ok(Commit::Refused(why.to_string())),
-            // Nobody is told any more.
+            // The session ended before the client got a result.
             Ok(Outcome::Lost) | Err(_) => Err(Refused::Gone),
         }
     }
@@ -111,20 +109,20 @@ impl Servers for Databases {
     }
 }
 
-// What no client can know.
+// Ground truth that no client can observe.
 impl Databases {
-    /// Which servers would accept and acknowledge a write at this instant, with their timelines.
+    /// Returns the servers that would accept and acknowledge a write now, with their timelines.
     pub fn writers(&self) -> Vec<(Node, u64)> {
         self.machines.iter().filter_map(|(node, m)| Some((*node, m.writes()?))).collect()
     }
 
-    /// How many standbys stream this timeline.
+    /// Returns the number of standbys that stream this timeline.
     pub fn streaming(&self, timeline: u64) -> usize {
         let streams = |machine: &Machine| machine.lock().host.server.status().ok()?.streaming;
         self.machines.values().filter_map(streams).filter(|t| u64::from(t.0) == timeline).count()
     }
 
-    /// Rows of commits whose wait for standbys was given up since this was asked last.
+    /// Returns the rows whose commit stopped waiting for standbys since the last call.
     pub fn take_cancelled(&self) -> Vec<Value> {
         self.registry.take_cancelled()
     }

@@ -1,4 +1,4 @@
-//! PostgreSQL's settings for what the member has to be, as production's `postgres::conf` makes them.
+//! PostgreSQL settings for each member role, mirroring the ones that production generates.
 
 use std::time::Duration;
 
@@ -12,43 +12,44 @@ use quorate_world::pg::{Server, Settings, SyncNames, Upstream};
 use super::SimDatabase;
 use super::machine::timed_out;
 
-/// How long a reload may take to be seen by new sessions.
+/// Maximum time until new sessions see a reload.
 const RELOAD: Duration = Duration::from_secs(2);
-/// `wal_retrieve_retry_interval` of a server that is sealed, or looks for its primary.
+/// `wal_retrieve_retry_interval` of a server that is sealed or is still connecting to its primary.
 pub(super) const SEALED_RETRY: Duration = Duration::from_millis(20);
 const FOLLOWING_RETRY: Duration = Duration::from_millis(100);
 
-/// What a server is for.
+/// The role that a server is configured for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Role<'a> {
-    /// A standby that takes WAL from nobody.
+    /// A standby that receives no WAL.
     Sealed(Epoch),
-    /// A standby that follows; eager while it looks for its primary.
+    /// A streaming standby. The flag selects the short retry interval, used while it connects to
+    /// its primary.
     Standby(&'a FollowDuty, bool),
-    /// The primary, also just before its promotion.
+    /// The primary, or a standby about to be promoted.
     Primary { epoch: Epoch, sync: &'a SyncConfig, read_only: bool },
 }
 
-/// What a private name ends with. Nobody guesses names here, so it needs no secret; but as in
-/// production no member's own name has a point.
+/// Suffix of a private standby name. Nothing guesses names in the simulation, so it needs no
+/// secret. As in production, a member name never contains a dot.
 const MARK: &str = ".private";
 
-/// The name that a member streams under.
+/// Returns the `application_name` under which a member streams.
 pub(super) fn name_of(member: &MemberName, private: bool) -> String {
     format!("{member}{}", if private { MARK } else { "" })
 }
 
-/// Whose name this is, the private one or the own.
+/// Returns the member for a private or plain standby name.
 pub(super) fn member_of(name: &str) -> Option<MemberName> {
     MemberName::new(name.strip_suffix(MARK).unwrap_or(name)).ok()
 }
 
-/// `synchronous_standby_names` of a synchronous configuration.
+/// Renders a synchronous configuration as `synchronous_standby_names`.
 pub(super) fn setting_of(sync: &SyncConfig) -> String {
     names(sync).map(|names| names.render()).unwrap_or_default()
 }
 
-/// The same, not as a text yet.
+/// Builds `synchronous_standby_names` in structured form.
 fn names(sync: &SyncConfig) -> Option<SyncNames> {
     let members = sync.in_order().map(|m| name_of(m, sync.private));
     let (count, first) = (sync.w as usize, !sync.order.is_empty());
@@ -57,7 +58,8 @@ fn names(sync: &SyncConfig) -> Option<SyncNames> {
 
 impl SimDatabase {
     pub(super) fn settings(&self, role: &Role<'_>) -> Settings {
-        // A server that is no primary waits for itself: promoted by hand it acknowledges nothing.
+        // A non-primary lists itself as its synchronous standby, so it acknowledges no commit if it
+        // is promoted manually.
         let own = Some(SyncNames::any(1, [name_of(&self.member, true)]));
         let mut settings = Settings { read_only: true, synchronous: own, ..Settings::default() };
         settings.restart_after_crash = without(Mutant::ReopensAfterCrash);
@@ -88,8 +90,8 @@ impl SimDatabase {
         settings
     }
 
-    /// Writes the settings of the running server and reloads it. Returns before every process has
-    /// read them.
+    /// Writes the running server's settings and reloads it. Returns before every process has read
+    /// them.
     pub(super) async fn reconfigure(&self, settings: &Settings) -> Result<(), Error> {
         self.machine.write_disk(true).await?;
         if self.machine.keeps_settings() {
@@ -106,7 +108,7 @@ impl SimDatabase {
             .await
     }
 
-    /// Waits until the settings of a role have reached the sessions.
+    /// Waits until sessions see the role and epoch of these settings.
     pub(super) async fn await_role(&self, settings: &Settings) -> Result<(), Error> {
         let there = |server: &Server, _| {
             let status = server.status().ok()?;

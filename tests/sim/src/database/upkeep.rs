@@ -1,4 +1,4 @@
-//! What changes slowly: slots of the other members, and room on the disk.
+//! Periodic maintenance: replication slots of other members, and disk space.
 
 use std::time::Duration;
 
@@ -13,11 +13,11 @@ use quorate_world::pg::{Refused, Server};
 use super::SimDatabase;
 use super::server::Session;
 
-/// Room on a simulated disk.
+/// Capacity of a simulated disk.
 const TOTAL_BYTES: u64 = 100 << 30;
 const FREE_BYTES: u64 = 60 << 30;
 
-/// The slots of the server, as production's rules see them.
+/// Adapter that exposes the server's slots to production's slot rules.
 struct Kept<'a>(&'a SimDatabase);
 
 impl Slots for Kept<'_> {
@@ -74,7 +74,8 @@ impl SimDatabase {
             let now = self.machine.awake_for();
             let memory = self.memory();
             let long = memory.following.as_ref().is_none_or(|f| !f.is_eager(now));
-            // One that looks for a primary that is gone would fill its log.
+            // With the short retry interval, a standby whose primary is gone would flood its server
+            // log.
             if status.streaming.is_some() || long { memory.settled.clone() } else { None }
         };
         if let Some(settings) = settled {
@@ -97,7 +98,7 @@ impl SimDatabase {
         Ok(())
     }
 
-    // ---- room ----
+    // ---- disk space ----
 
     fn free_bytes(&self) -> u64 {
         if self.machine.lock().host.server.env().disk.full { 0 } else { FREE_BYTES }
@@ -105,7 +106,7 @@ impl SimDatabase {
 
     pub(super) async fn survey(&self) -> Result<Survey, Error> {
         self.machine.lag((200, 3_000)).await;
-        // A file system that hangs does not answer.
+        // A hung file system does not respond.
         let answers = |server: &Server, _| (!server.env().disk.hung).then_some(());
         self.machine.until(Duration::from_secs(60), answers).await;
         let data = Space { free_bytes: self.free_bytes(), total_bytes: TOTAL_BYTES, inodes: None };

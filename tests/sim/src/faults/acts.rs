@@ -1,7 +1,7 @@
-//! What operators do.
+//! Operator actions of a plan, such as switchover, pause and controller changes.
 //!
-//! Owns the way of a request to the leader, and the steps of acts that have several. An operator
-//! who gets no answer may ask again; one who is refused does not.
+//! Sends each request to the Raft leader and runs the steps of multi-step actions. An operator may
+//! retry a request that got no response, but normally accepts a refusal.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::operator::{self, Outcome, Request};
 use crate::world::cluster_name;
 use crate::{SimClock, node};
 
-/// How long an operator waits before asking again.
+/// Delay before an operator retries a request.
 const AGAIN: Duration = Duration::from_millis(500);
 
 impl Faults {
@@ -87,7 +87,7 @@ impl Faults {
         });
     }
 
-    /// Asks whoever leads, as a task of the daemon there.
+    /// Sends a request to the current Raft leader and runs it as a task of that daemon.
     async fn ask(&self, request: Request) -> Outcome {
         let Some(leader) = self.roles().leader else { return Outcome::NotLeader };
         let node = &self.0.nodes[leader];
@@ -98,13 +98,14 @@ impl Faults {
         let (answer, answered) = oneshot::channel();
         drop(exec::spawn_on(scope, async move {
             let outcome = operator::ask(&part, &clock, &cluster_name(), request).await;
-            // The operator may have gone.
+            // The operator may have stopped waiting.
             let _ = answer.send(outcome);
         }));
         answered.await.unwrap_or(Outcome::Unknown { why: "the daemon died".to_owned() })
     }
 
-    /// Pauses, and resumes after a while, whatever it takes: an operator does not forget a pause.
+    /// Pauses the cluster and resumes it later. The resume is retried until it succeeds, so no
+    /// pause is left behind.
     async fn pause(&self, length_ms: u64) -> Outcome {
         let paused = self.ask(Request::Pause).await;
         if !matches!(paused, Outcome::Begun { .. } | Outcome::Unknown { .. }) {
@@ -114,14 +115,14 @@ impl Faults {
         loop {
             match self.ask(Request::Resume).await {
                 Outcome::Begun { .. } => return Outcome::Begun { text: "it is over".to_owned() },
-                // Nothing was paused, or not any more.
+                // The pause never took effect or has already ended.
                 Outcome::Refused { why } if why.contains("not paused") => return paused,
                 _ => exec::sleep(AGAIN).await,
             }
         }
     }
 
-    /// Removes a member, and lets it come back, whatever it takes.
+    /// Removes a member and later permits it to rejoin, retrying until that succeeds.
     async fn leave(&self, member: MemberName, away_ms: u64) -> Outcome {
         let asked = self.ask(Request::Leave { member: member.clone() }).await;
         if !matches!(asked, Outcome::Begun { .. } | Outcome::Unknown { .. }) {
@@ -141,7 +142,7 @@ impl Faults {
                 Outcome::Begun { .. } => {
                     return Outcome::Begun { text: "it was removed, and may come back".to_owned() };
                 }
-                // An answer that was lost meant yes.
+                // An earlier attempt succeeded, but its response was lost.
                 Outcome::Refused { why }
                     if why.contains("was not removed") || why.contains("already") =>
                 {
@@ -152,7 +153,7 @@ impl Faults {
         }
     }
 
-    /// Asks until there is a clear answer, or faults are over.
+    /// Retries a request until it succeeds or the fault phase ends.
     async fn insist(&self, request: Request) -> Outcome {
         loop {
             let outcome = self.ask(request.clone()).await;
@@ -164,7 +165,7 @@ impl Faults {
         }
     }
 
-    /// Asks for an id, and sets the node up with it where it has another.
+    /// Requests a Raft ID for the node, and reconfigures the node if its current ID differs.
     async fn add(&self, at: schedule::Node) -> Outcome {
         let node = &self.0.nodes[at];
         if node.raft_id().is_none() {
@@ -181,7 +182,7 @@ impl Faults {
                     (raft.node_id, raft.members, raft.may_found) = (id, members, false);
                 }
             });
-            // A store of the old identity belongs to the old host.
+            // A store with the old identity belongs to the old host.
             node.kill_daemon();
             node.disk().wipe();
         }
@@ -195,7 +196,8 @@ impl Faults {
         }
     }
 
-    /// The old identity out, then a new one in: that is refused until the old one is gone.
+    /// Removes the old identity, then adds a new one. The addition is refused until the removal is
+    /// complete.
     async fn replace(&self, node: schedule::Node) -> Outcome {
         match self.remove(node).await {
             Outcome::Begun { .. } => self.add(node).await,
@@ -203,7 +205,7 @@ impl Faults {
         }
     }
 
-    /// Who votes, as the leader says.
+    /// Returns the voters according to the leader, or the plan's initial voters if there is none.
     fn voters(&self) -> std::collections::BTreeMap<u64, crate::raft::Peer> {
         let leader = self.roles().leader;
         let part = leader.and_then(|leader| self.0.nodes[leader].part());

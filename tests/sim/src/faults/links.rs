@@ -1,7 +1,7 @@
-//! Faults of the network: what all that go on now make of each link.
+//! Network faults: the combined effect of all active faults on each link.
 //!
-//! Owns the sum. Faults come and go in any order and overlap; with each change every link is worked
-//! out anew from those that go on, so that none can leave anything behind.
+//! Faults start and end in any order and may overlap. Every change recomputes all links from the
+//! active faults, so an ended fault leaves nothing behind.
 
 use std::collections::BTreeMap;
 
@@ -11,34 +11,33 @@ use quorate_world::schedule::Traffic;
 
 use crate::transport::{DOOR, RAFT, SESSION};
 
-/// Everything that is neither between controllers nor between agents and controllers.
+/// Lane for all traffic other than Raft and agent RPC.
 const OTHER: Lane = 0;
 const RAFT_LANE: Lane = 1;
 const SESSION_LANE: Lane = 2;
 
-/// What a fault does to messages.
+/// Effect of a fault on messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
-    /// So many of a thousand are lost.
+    /// Drops this many messages per thousand.
     Loss(u32),
-    /// They are late: by how much at least and at most, in milliseconds.
+    /// Delays messages by a minimum and a maximum, in milliseconds.
     Delay(u64, u64),
-    /// So many of a thousand arrive twice.
+    /// Duplicates this many messages per thousand.
     Duplicate(u32),
-    /// So many of a thousand are held back, by so many milliseconds at most.
+    /// Holds back this many messages per thousand, for at most this many milliseconds.
     Reorder(u32, u64),
-    /// None arrives.
+    /// Drops all messages.
     Cut,
 }
 
-/// One fault that goes on: what it does, and to which directions.
+/// An active network fault: its effect and the directed links it applies to.
 #[derive(Debug, Clone)]
 pub struct Rule {
-    /// From where to where.
+    /// Affected links as (source, destination) pairs.
     pub ways: Vec<(MachineId, MachineId)>,
-    /// What kind of messages.
+    /// Affected kind of traffic.
     pub traffic: Traffic,
-    /// What happens to them.
     pub effect: Effect,
 }
 
@@ -53,16 +52,16 @@ fn lanes(traffic: Traffic) -> &'static [Lane] {
 
 type Key = (MachineId, MachineId, Lane);
 
-/// All faults of the network that go on.
+/// All active network faults.
 pub struct Links {
     usual: Quality,
     rules: BTreeMap<usize, Rule>,
-    /// Links that are not as usual now, and whether they are cut.
+    /// Links that currently differ from the baseline, and whether each is cut.
     touched: BTreeMap<Key, bool>,
 }
 
 impl Links {
-    /// None, on a network of this quality.
+    /// Creates a fault-free network with this baseline quality.
     pub fn new(usual: Quality) -> Self {
         net::set_usual(usual);
         net::set_lane(RAFT, RAFT_LANE);
@@ -71,13 +70,13 @@ impl Links {
         Self { usual, rules: BTreeMap::new(), touched: BTreeMap::new() }
     }
 
-    /// A fault begins, under this number.
+    /// Starts the fault with this plan index.
     pub fn begin(&mut self, number: usize, rule: Rule) {
         self.rules.insert(number, rule);
         self.work_out();
     }
 
-    /// The fault of this number ends, where it goes on.
+    /// Ends the fault with this plan index, if it is active.
     pub fn end(&mut self, number: usize) {
         if self.rules.remove(&number).is_some() {
             self.work_out();
@@ -115,7 +114,7 @@ impl Links {
     }
 }
 
-/// Of two independent chances, in parts per million, that of either.
+/// Returns the probability, in parts per million, that either of two independent events occurs.
 fn either(a_ppm: u32, permille: u32) -> u32 {
     let (a, b) = (u64::from(a_ppm.min(1_000_000)), u64::from(permille.min(1000)) * 1000);
     u32::try_from(a + b - a * b / 1_000_000).unwrap_or(u32::MAX)

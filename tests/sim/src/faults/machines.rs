@@ -1,7 +1,6 @@
-//! Faults of machines: what all that go on now make of each node.
+//! Machine faults: the combined effect of all active faults on each node.
 //!
-//! Owns the state that faults put a node into, worked out from those that go on. What hits the
-//! guard, PostgreSQL or its disk is passed on to the databases.
+//! Faults that affect the guard, PostgreSQL or its disk are forwarded to the simulated databases.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,17 +10,17 @@ use quorate_world::schedule::{self, Kind, Processes, Wipe};
 
 use crate::node::Node;
 
-/// As slow as a clock may be made to run, in parts per million: a machine that is frozen.
+/// Slowest possible clock rate offset, in parts per million. Models a frozen machine.
 const FROZEN_PPM: i64 = -999_999;
 
 struct Active {
     node: schedule::Node,
     kind: Kind,
-    /// The daemon that it stopped.
+    /// The daemon process that this fault paused.
     paused: Option<ScopeId>,
 }
 
-/// What faults make of a node.
+/// Combined effect of the active faults on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Ills {
     off: bool,
@@ -35,18 +34,18 @@ struct Ills {
     lying: bool,
 }
 
-/// All faults of machines that go on.
+/// All active machine faults.
 pub struct Machines {
     nodes: Vec<Node>,
-    /// The rate that each clock has without faults.
+    /// Rate of each node's clock without faults.
     rates: Vec<i64>,
     active: BTreeMap<usize, Active>,
-    /// What was made of each node.
+    /// The condition last applied to each node.
     ills: Vec<Ills>,
 }
 
 impl Machines {
-    /// None, on these nodes, whose clocks have these rates.
+    /// Creates the fault-free state for these nodes and clock rates.
     pub fn new(nodes: Vec<Node>, rates: Vec<i64>) -> Self {
         let well = |ppm: &i64| Ills {
             off: false,
@@ -63,7 +62,7 @@ impl Machines {
         Self { nodes, rates, active: BTreeMap::new(), ills }
     }
 
-    /// A fault begins, under this number.
+    /// Starts the fault with this plan index.
     pub fn begin(&mut self, number: usize, at: schedule::Node, kind: &Kind) {
         let Some(node) = self.nodes.get(at).cloned() else { return };
         match kind {
@@ -84,7 +83,7 @@ impl Machines {
             self.work_out(at);
         }
         node.databases().begin(node.place(), number, kind);
-        // Only now, since a machine that still runs would write to it again.
+        // Wipe only after the power is off. A running machine would write to the disk again.
         if let Kind::WipeDisk { what: Wipe::Raft | Wipe::Machine, .. } = kind {
             node.disk().wipe();
         }
@@ -93,7 +92,7 @@ impl Machines {
         }
     }
 
-    /// The fault of this number ends, where it goes on.
+    /// Ends the fault with this plan index, if it is active.
     pub fn end(&mut self, number: usize) {
         let Some(over) = self.active.remove(&number) else { return };
         let still = |scope: &ScopeId| self.active.values().any(|a| a.paused == Some(*scope));
@@ -104,7 +103,7 @@ impl Machines {
         self.work_out(over.node);
     }
 
-    /// What those that go on make of a node.
+    /// Computes a node's condition from the active faults.
     fn ills(&self, at: schedule::Node) -> Ills {
         let mut ills = Ills {
             off: false,

@@ -1,13 +1,12 @@
-//! Who has which role, and what has just happened: as an observer who sees everything would say.
-//!
-//! Owns the reading of agreed states for faults that hit a role, or wait for an event.
+//! Resolves fault targets and trigger events from the committed control state, as seen by an
+//! omniscient observer.
 
 use quorate_domain::state::{ClusterState, Stage};
 use quorate_world::schedule::{Event, Kind, Node, Roles, Topology, Who};
 
 use crate::world::{Seen, cluster_name};
 
-/// Who has which role now. `members` and `controllers` are those of the plan.
+/// Returns the current roles of the nodes. `members` and `controllers` come from the plan.
 pub fn roles(seen: &Seen, members: Vec<Node>, controllers: Vec<Node>) -> Roles {
     let newest = seen.applied.values().max_by_key(|applied| applied.index);
     let cluster = newest.and_then(|applied| applied.state.cluster(&cluster_name()));
@@ -21,7 +20,7 @@ pub fn roles(seen: &Seen, members: Vec<Node>, controllers: Vec<Node>) -> Roles {
     }
 }
 
-/// What has happened between two agreed states of the cluster, in the order of the protocol.
+/// Returns the events between two committed cluster states, in protocol order.
 pub fn events(before: Option<&ClusterState>, after: &ClusterState) -> Vec<Event> {
     let mut found = Vec::new();
     let old = before.and_then(|cluster| cluster.tenure.as_ref());
@@ -57,7 +56,7 @@ pub fn events(before: Option<&ClusterState>, after: &ClusterState) -> Vec<Event>
     found
 }
 
-/// Everybody whom a fault names.
+/// Returns all node selectors in a fault.
 fn named(kind: &mut Kind) -> Vec<&mut Who> {
     match kind {
         Kind::Loss { links, .. }
@@ -103,7 +102,7 @@ fn named(kind: &mut Kind) -> Vec<&mut Who> {
     }
 }
 
-/// The fault with every role looked up.
+/// Returns the fault with every role resolved to a node.
 pub fn resolve(kind: &Kind, roles: &Roles) -> Kind {
     let mut kind = kind.clone();
     for who in named(&mut kind) {
@@ -112,7 +111,7 @@ pub fn resolve(kind: &Kind, roles: &Roles) -> Kind {
     kind
 }
 
-/// The node that a resolved fault of a machine hits; `None` for those of the network.
+/// Returns the node that a resolved fault targets, or `None` for a fault on links.
 pub fn place_of(kind: &Kind) -> Option<Node> {
     let mut kind = kind.clone();
     if matches!(

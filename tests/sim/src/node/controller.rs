@@ -1,9 +1,10 @@
-//! The controller of a simulated node, composed as `src/node/controller.rs` composes the real one:
-//! the store is opened, Raft takes part on it, the planner and the services run; where the store
-//! fails, everything on it is taken down, and it is opened anew in the same process.
+//! Controller of a simulated node, assembled like the production one.
 //!
-//! What is not here: the server (the simulated network calls the services), and the watch over the
-//! room on the disk.
+//! It opens the store, starts Raft on it, and runs the planner and the services. If the store
+//! fails, everything that uses it is shut down and the store is reopened in the same process.
+//!
+//! There is no server, because the simulated network calls the services directly, and no disk space
+//! monitor.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +24,7 @@ use crate::transport::Wire;
 use crate::world::Observer;
 use crate::{Rt, SimClock};
 
-// As in production, see `src/node/controller.rs`.
+// Same values as in production.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(15);
 const STEADY: Duration = Duration::from_secs(60);
@@ -31,25 +32,24 @@ const SETTLE: Duration = Duration::from_secs(5);
 const LET_GO: Duration = Duration::from_secs(20);
 const LET_GO_POLL: Duration = Duration::from_millis(20);
 
-/// Why a controller takes no part.
+/// Reason why a controller does not participate in the Raft group.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The store cannot be opened.
     #[error(transparent)]
     Store(#[from] quorate_raft::kv::Error),
-    /// Raft does not start, or the group refuses this node.
+    /// Raft failed to start, or the group rejected this node.
     #[error(transparent)]
     Raft(#[from] raft::StartError),
-    /// The Raft core ended.
+    /// The Raft core stopped.
     #[error("{0}")]
     Core(raft::FatalReason),
-    /// It was told that it is out.
     #[error("this node was removed from the control plane")]
     Removed,
 }
 
 impl Error {
-    /// Whether the same controller may be well again in this process.
+    /// Returns whether the controller may recover within this process.
     fn may_pass(&self) -> bool {
         match self {
             Error::Store(_) | Error::Core(_) => true,
@@ -60,7 +60,7 @@ impl Error {
         }
     }
 
-    /// Whether the group goes on without this node, by the operator's word.
+    /// Returns whether the operator removed this node from the group.
     fn is_removal(&self) -> bool {
         use raft::{FormationError, StartError};
         matches!(
@@ -81,29 +81,27 @@ impl Error {
     }
 }
 
-/// What a controller is made of.
+/// Configuration and dependencies of a simulated controller.
 pub struct Controller {
-    /// Its Raft settings: who it is, and who the others are.
+    /// Raft settings: this node's identity and its peers.
     pub options: raft::Options,
-    /// Name of its node.
+    /// Node name.
     pub node: String,
-    /// Whether members run on the node, too.
+    /// Whether the node also runs members.
     pub has_agent: bool,
-    /// Under its store.
+    /// Disk under the Raft store.
     pub disk: Disk,
-    /// What it agrees by instead of Raft, in a fast run.
+    /// The consensus model that replaces Raft in a fast run.
     pub agreement: Option<Agreement>,
-    /// Calls peers.
+    /// Transport to the peers.
     pub wire: Wire,
-    /// The clock of its machine.
     pub clock: Arc<SimClock>,
-    /// Where it is reached.
+    /// Slots in which the controller registers its services.
     pub fronts: Fronts,
-    /// What is wrong with it.
     pub alarms: NodeAlarms,
-    /// Who watches it.
+    /// Records the controller's role and applied state for the checkers.
     pub observer: Observer,
-    /// True once the node is to end.
+    /// Becomes true when the node shuts down.
     pub ending: watch::Receiver<bool>,
 }
 
@@ -117,10 +115,10 @@ async fn ended(mut ending: watch::Receiver<bool>) {
 }
 
 impl Controller {
-    /// Runs until the node ends, or until the controller fails for a reason that does not pass.
+    /// Runs until the node shuts down or the controller fails permanently.
     ///
     /// # Errors
-    /// That reason.
+    /// The permanent failure.
     pub async fn run(self) -> Result<(), Error> {
         let mut backoff = BACKOFF_MIN;
         loop {
@@ -136,7 +134,7 @@ impl Controller {
             let alarm = Alarm::new(AlarmCode::ControllerDown, text);
             self.alarms.set(AlarmCode::ControllerDown, vec![alarm]);
             if error.is_removal() && self.has_agent {
-                // The agent goes on for good: it obeys whoever leads the control plane now.
+                // The agent keeps running and follows the current leader of the control plane.
                 ended(self.ending.clone()).await;
                 return Ok(());
             }
@@ -163,7 +161,7 @@ impl Controller {
         }
     }
 
-    /// Opens the store, takes part until that ends, and lets go of everything.
+    /// Opens the store, participates in Raft until shutdown or failure, and releases everything.
     async fn take_part(&self) -> End {
         let opened = first_of(vec![
             Box::pin(async {
@@ -206,7 +204,8 @@ impl Controller {
         }
     }
 
-    /// Plans and changes the nodes, until the core ends, the node does, or it is removed.
+    /// Runs the planner and membership changes until the Raft core stops, the node shuts down, or
+    /// the node is removed.
     async fn stay(&self, raft: &Handle<Rt>) -> Option<Error> {
         let part = self.fronts.part()?;
         let options = quorate_controller::Options::new(self.node.clone());
@@ -214,7 +213,7 @@ impl Controller {
         let changing =
             quorate_controller::change_nodes(raft.clone(), part.memory.clone(), clock.clone());
         let planning = quorate_controller::run(options, raft.clone(), part.memory, clock);
-        // Aborted once this ends: the sender is dropped then.
+        // The tasks are aborted when this function returns and drops the sender.
         let (_stop, stopped) = watch::channel(false);
         for task in [Box::pin(changing) as Boxed<'_, ()>, Box::pin(planning)] {
             drop(Rt::spawn(first_of(vec![Box::pin(ended(stopped.clone())), task])));
@@ -246,7 +245,7 @@ impl Controller {
         } else {
             let starting =
                 raft::open::<Rt, _>(options, engine.clone(), wire, clock.clone()).await?;
-            // The peers have to reach this node before it can take part.
+            // Peers must be able to reach this node before it can join.
             self.fronts.greet(starting.service());
             Handle::Raft(starting.start().await?)
         };
@@ -259,7 +258,7 @@ impl Controller {
         Ok(raft)
     }
 
-    /// Closes a store that has failed, once nobody else holds it.
+    /// Closes a failed store once no other references remain. Returns whether it closed in time.
     async fn close(&self, engine: Arc<Engine>) -> bool {
         let alone = async {
             while Arc::strong_count(&engine) > 1 {

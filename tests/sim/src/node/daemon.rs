@@ -1,5 +1,5 @@
-//! One `hanode` process, composed as `src/node.rs` composes the real one: the agent with its
-//! members, the controller, and the order in which they end.
+//! One simulated `hanode` process, assembled like the production one: the agent with its members,
+//! the controller, and their shutdown order.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,77 +19,67 @@ use crate::raft::AsyncRuntime as _;
 use crate::transport::Wire;
 use crate::{Rt, SimClock};
 
-// As in production, see `src/node.rs`.
+// Same values as in production.
 const HUNG_AFTER: Duration = Duration::from_secs(10);
 const FAREWELL: Duration = Duration::from_secs(6);
 const REPRIEVE: Duration = Duration::from_secs(10);
 const LEADS_POLL: Duration = Duration::from_millis(500);
 
-/// How a daemon is asked to end.
+/// Shutdown signal for a daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Signal {
-    /// PostgreSQL goes on under its guard (SIGTERM).
+    /// PostgreSQL keeps running under its guard (SIGTERM).
     LeaveRunning,
     /// Everything stops (SIGINT).
     StopAll,
 }
 
-/// How a daemon ended by itself.
+/// Reason why a daemon exited without a signal.
 #[derive(Debug, thiserror::Error)]
 pub enum Failed {
-    /// A member's database cannot be taken on.
+    /// A member's database could not be attached.
     #[error("{member}: {source}")]
-    Database {
-        /// Whose.
-        member: String,
-        /// What is wrong.
-        source: driver::Error,
-    },
-    /// Its controller failed for good.
+    Database { member: String, source: driver::Error },
+    /// The controller failed permanently.
     #[error(transparent)]
     Controller(#[from] controller::Error),
-    /// A task of its agent ended.
+    /// An agent task exited.
     #[error("the agent ended")]
     Agent,
 }
 
-/// What a daemon is made of.
+/// Configuration and dependencies of a simulated daemon.
 pub struct Daemon {
-    /// Name of the node.
     pub node: NodeName,
-    /// The controller, where it has one.
+    /// The controller, if the node has one.
     pub controller: Option<Controller>,
-    /// The members that it runs.
+    /// The members that the daemon runs.
     pub members: Vec<Member>,
-    /// Where their databases are.
     pub databases: Databases,
-    /// Where it runs.
     pub place: Place,
-    /// Calls controllers.
+    /// Transport to the controllers.
     pub wire: Wire,
-    /// Where it answers others.
+    /// Slots in which the daemon registers its services.
     pub fronts: Fronts,
-    /// Their addresses, its own first.
+    /// Controller addresses, the local one first.
     pub controllers: Vec<String>,
-    /// The clock of its machine.
     pub clock: Arc<SimClock>,
-    /// Time between two reports.
+    /// Interval between the agent's status reports.
     pub report_every: Duration,
-    /// What is wrong with the node.
     pub alarms: watch::Receiver<Vec<Alarm>>,
-    /// Turns true for the controller once the daemon ends.
+    /// Set to true to stop the controller when the daemon exits.
     pub shutdown: watch::Sender<bool>,
-    /// How it is asked to end.
+    /// Receives the shutdown signal.
     pub signal: watch::Receiver<Option<Signal>>,
 }
 
 type Task<T> = <Rt as crate::raft::AsyncRuntime>::JoinHandle<T>;
 
 impl Daemon {
-    /// Runs until it is told to end.
+    /// Runs until a shutdown signal arrives.
     ///
     /// # Errors
-    /// It ended by itself.
+    /// The agent or the controller failed.
     pub async fn run(mut self) -> Result<(), Failed> {
         let (stop, stopping) = watch::channel(false);
         let (mut agent, leads) = match self.start_agent(stopping).await? {
@@ -101,7 +91,8 @@ impl Daemon {
             Rt::spawn(async move {
                 let ended = controller.run().await;
                 if ended.is_err() {
-                    // The other controllers renew the lease of what leads here.
+                    // Stay up while this node runs a primary: the other controllers renew its
+                    // lease.
                     Rt::sleep(REPRIEVE).await;
                     while leads() {
                         Rt::sleep(LEADS_POLL).await;
@@ -120,7 +111,8 @@ impl Daemon {
         outcome
     }
 
-    /// Waits for a signal, or for a part that ends by itself. Tells whether the controller is over.
+    /// Waits for a signal, or for the agent or controller to exit. Also returns whether the
+    /// controller has exited.
     async fn supervise(
         &mut self,
         controller: &mut Option<Task<Result<(), controller::Error>>>,
@@ -170,7 +162,7 @@ impl Daemon {
                 if signal == Signal::StopAll
                     && let Some(handle) = agent.take()
                 {
-                    // The controller goes on meanwhile: the ends of the members are to be known.
+                    // The controller keeps running so that the members' shutdowns are recorded.
                     stop.send_replace(true);
                     if handle.await.is_err() {
                         return (Err(Failed::Agent), false);

@@ -1,7 +1,7 @@
-//! What of a daemon the outside reaches: its services, while they take part.
+//! Service slots behind a simulated node's server.
 //!
-//! Owns the places of the services behind the server of a node. As in production they are filled
-//! once the store is open, and emptied when it has failed; the server answers all the while.
+//! As in production, the slots are filled once the store is open and cleared when it fails. The
+//! server keeps responding throughout.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -10,12 +10,11 @@ use quorate_controller::Memory;
 use crate::raft::{self, Handle};
 use crate::{Rt, SimClock};
 
-/// The part that a controller takes in the group, from a start of its store on.
+/// Handles of a controller that participates in the Raft group, valid while its store stays open.
 #[derive(Clone)]
 pub struct Part {
-    /// Raft.
     pub raft: Handle<Rt>,
-    /// What it remembers while it leads.
+    /// In-memory state of the leader.
     pub memory: Arc<Memory>,
 }
 
@@ -30,11 +29,11 @@ struct Inner {
 #[derive(Clone, Default)]
 pub struct Fronts {
     controller: Arc<Mutex<Inner>>,
-    // The agent's own answers need no controller, and outlive its failures.
+    // The agent's service needs no controller and survives controller failures.
     promises: Arc<Mutex<Option<quorate_agent_rpc::Promises>>>,
 }
 
-/// No service answers.
+/// The requested service is not registered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Absent;
 
@@ -43,46 +42,46 @@ impl Fronts {
         self.controller.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From now on peers are answered: a controller greets before it takes part.
+    /// Registers the peer service. A controller handles handshakes before it joins the group.
     pub fn greet(&self, peers: raft::Service<Rt>) {
         self.lock().peers = Some(peers);
     }
 
-    /// From now on agents are answered too.
+    /// Registers the running controller and its service for agents.
     pub fn take_part(&self, part: Part, agents: quorate_controller::Service<Handle<Rt>, SimClock>) {
         let mut inner = self.lock();
         inner.part = Some(part);
         inner.agents = Some(agents);
     }
 
-    /// From now on the node's agent answers others.
+    /// Registers the handler with which this node's agent answers promise requests.
     pub fn promise(&self, promises: quorate_agent_rpc::Promises) {
         *self.promises.lock().unwrap_or_else(PoisonError::into_inner) = Some(promises);
     }
 
-    /// No controller answers any more.
+    /// Unregisters the controller's services.
     pub fn clear(&self) {
         *self.lock() = Inner::default();
     }
 
-    /// The part that is taken now.
+    /// Returns the controller, if it currently participates in the group.
     pub fn part(&self) -> Option<Part> {
         self.lock().part.clone()
     }
 
-    /// Answers a peer.
+    /// Handles a request from a Raft peer.
     ///
     /// # Errors
-    /// The controller takes no part now.
+    /// The controller is not running.
     pub async fn peer(&self, method: raft::Method, body: &[u8]) -> Result<Vec<u8>, Absent> {
         let service = self.lock().peers.clone().ok_or(Absent)?;
         Ok(service.handle(method, body).await)
     }
 
-    /// Answers an agent.
+    /// Handles a request from an agent.
     ///
     /// # Errors
-    /// The controller takes no part now, or its answer could not be written.
+    /// The service is not running, or the request or response could not be converted.
     pub async fn agent(
         &self,
         method: quorate_agent_rpc::Method,

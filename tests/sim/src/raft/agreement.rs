@@ -1,16 +1,13 @@
-//! What controllers agree on, without openraft: below the controllers of a fast run.
+//! Simplified consensus model that replaces openraft in fast runs.
 //!
-//! Owns what is on the disks of all controllers of a world, and what their processes know. The rules are those
-//! of Raft: a majority elects only whoever has everything that is agreed on, an entry is agreed on
-//! once a majority has it on disk, a leader that is cut off does not know it, and whoever hears of a
-//! later term leads no more. What is left out is what makes Raft dear: a message carries a whole
-//! log by its name, a ballot is one moment, and nothing is encoded. Links, disks and processes are
-//! those of the world, with their faults.
+//! Holds the disk contents and process state of all controllers in a world. It follows Raft's
+//! rules: a majority elects only a candidate that has all committed entries, an entry commits once
+//! a majority has it on disk, a partitioned leader does not know that it is partitioned, and a
+//! leader that sees a later term steps down.
 //!
-//! ```text
-//!   elections  who leads
-//!   entries    what is agreed on
-//! ```
+//! It omits what makes Raft expensive: a message refers to a whole log by ID, an election takes one
+//! instant, and nothing is encoded. Links, disks and processes are those of the simulated world,
+//! including their faults.
 
 mod elections;
 mod entries;
@@ -32,49 +29,49 @@ use crate::disk::Engine;
 use crate::transport;
 
 const MS: Nanos = 1_000_000;
-/// Time between two heartbeats.
+/// Range of the interval between heartbeats.
 const BEAT: (Nanos, Nanos) = (60 * MS, 100 * MS);
-/// Whoever has heard a leader within this time votes for nobody else.
+/// A controller that has heard from a leader within this time votes for no other candidate.
 const LEASE: Nanos = 500 * MS;
-/// How long a follower waits for its leader.
+/// Range of a follower's election timeout.
 const PATIENCE: (Nanos, Nanos) = (850 * MS, 1_000 * MS);
-/// How long a candidate that was refused waits.
+/// Range of the delay after a lost election.
 const AGAIN: (Nanos, Nanos) = (350 * MS, 500 * MS);
-/// How long a write may take, until the disk counts as stalled.
+/// Duration of a write after which the disk counts as stalled.
 const WRITE_MAX: Nanos = 1_000 * MS;
-/// A leader that hears no majority is silent after the first, for the second, and tries again for
-/// the third: as in production.
+/// Timing of a leader without a quorum, as in production: time until it stops sending, length of
+/// the pause, and length of the retry period.
 const QUIET: (Nanos, Nanos, Nanos) = (2_000 * MS, 3_000 * MS, 1_000 * MS);
 
-/// Who is in the group.
+/// Membership of the Raft group.
 #[derive(Clone, Default)]
 pub(super) struct Members {
     pub(super) voters: BTreeMap<u64, Peer>,
-    /// They are sent the log, and count in no majority.
+    /// Learners receive the log but count toward no majority.
     pub(super) learners: BTreeMap<u64, Peer>,
 }
 
-/// An entry, and by it the log that ends with it.
+/// A log entry. Its position in the entry table also identifies the log that ends with it.
 struct Entry {
     before: usize,
     index: u64,
     term: u64,
     body: Body,
-    /// Who is in the group from this entry on.
+    /// Group membership from this entry on.
     members: Arc<Members>,
 }
 
-/// What an entry holds.
+/// Payload of a log entry.
 pub(super) enum Body {
-    /// Nothing: the first of a leadership.
+    /// The empty first entry of a term.
     Nothing,
     /// A command.
     Proposal(Box<Proposal>),
-    /// Other members.
+    /// A membership change.
     Members(Members),
 }
 
-/// A controller: what is on its disk.
+/// A controller's durable state, and its process if one is running.
 pub(super) struct Controller {
     pub(super) store: StoreId,
     machine: MachineId,
@@ -85,7 +82,7 @@ pub(super) struct Controller {
     pub(super) life: Option<Life>,
 }
 
-/// What its process knows.
+/// Volatile state of a controller process.
 pub(super) struct Life {
     pub(super) number: u64,
     scope: ScopeId,
@@ -96,13 +93,14 @@ pub(super) struct Life {
     leader: Option<u64>,
     heard: Nanos,
     patience: Nanos,
-    /// The log that is on disk, and the one on its way there with the time since when any is.
+    /// The log that is on disk. `writing` is the log being written, with the time since which a
+    /// write has been pending.
     stored: usize,
     writing: Option<(usize, Nanos)>,
     lead: Option<Lead>,
 }
 
-/// What a leader knows.
+/// Volatile state of a leader.
 struct Lead {
     since: Nanos,
     stored: BTreeMap<u64, usize>,
@@ -110,7 +108,7 @@ struct Lead {
     waiting: Vec<(usize, oneshot::Sender<Reply>)>,
 }
 
-/// What a process follows.
+/// Watch channels of a process: role, applied state and fitness.
 pub(super) type Views =
     (watch::Receiver<Role>, watch::Receiver<Arc<Applied>>, watch::Receiver<Fitness>);
 
@@ -122,12 +120,12 @@ pub(super) struct State {
     lives: u64,
 }
 
-/// The agreement of a world's controllers. Clones share it.
+/// Consensus state of all controllers in a world. Clones share it.
 #[derive(Clone)]
 pub struct Agreement(Arc<Mutex<State>>);
 
 impl Agreement {
-    /// Nobody leads yet, and these vote.
+    /// Creates a group with these voters and no leader.
     pub fn new(voters: BTreeMap<u64, Peer>) -> Self {
         let members = Arc::new(Members { voters, learners: BTreeMap::new() });
         let root = Entry { before: 0, index: 0, term: 0, body: Body::Nothing, members };
@@ -171,7 +169,7 @@ impl Controller {
 }
 
 impl State {
-    /// Does something after a while.
+    /// Schedules a callback after a delay.
     fn later(&self, delay: Nanos, act: impl FnOnce(&mut Self) + 'static) {
         let own = self.own.clone();
         exec::at(exec::now() + delay, move || {
@@ -183,7 +181,7 @@ impl State {
 
     // ---- logs ----
 
-    /// Whether the log `short` is the beginning of `long`.
+    /// Returns whether the log `short` is a prefix of `long`.
     fn begins(&self, short: usize, long: usize) -> bool {
         let mut at = long;
         while self.entries[at].index > self.entries[short].index {
@@ -202,7 +200,7 @@ impl State {
 
     // ---- processes ----
 
-    /// A process takes part, with what is on its disk.
+    /// Registers a controller process, which starts from its durable state.
     pub(super) fn join(&mut self, id: u64, store: StoreId, engine: Arc<Engine>) -> (u64, Views) {
         let scope = exec::current_scope();
         let machine = exec::machine_of(scope);
@@ -252,7 +250,7 @@ impl State {
         (number, (follow_role, follow_applied, follow_fitness))
     }
 
-    /// A process takes no part any more.
+    /// Unregisters a controller process.
     pub(super) fn leave(&mut self, id: u64, number: u64) {
         if let Some(controller) = self.controllers.get_mut(&id) {
             controller.life.take_if(|life| life.number == number);
@@ -280,34 +278,36 @@ impl State {
         }
     }
 
-    /// After how long a message that is sent now arrives.
+    /// Returns the delay of a message sent now, or `None` if it is lost.
     fn way(&self, from: u64, to: u64) -> Option<Nanos> {
         let (from, to) = (self.controllers.get(&from)?, self.controllers.get(&to)?);
         net::packet(from.machine, to.machine, transport::RAFT)
     }
 
-    /// After how long an answer of an awake controller is back.
+    /// Returns the round-trip time to a controller, or `None` if it is not running or a message is
+    /// lost.
     pub(super) fn round(&self, from: u64, to: u64) -> Option<Nanos> {
         let there = self.controllers.get(&to).filter(|to| to.is_awake()).is_some();
         let (to, back) = (self.way(from, to)?, self.way(to, from)?);
         there.then_some(to + back)
     }
 
-    // ---- questions of a leader ----
+    // ---- leader queries ----
 
-    /// Who votes beside this controller.
+    /// Returns the voters other than this controller.
     pub(super) fn others(&self, id: u64) -> Vec<u64> {
         self.members(id).voters.keys().copied().filter(|other| *other != id).collect()
     }
 
-    /// Who is sent the log of this controller while it leads.
+    /// Returns the voters and learners to which this controller replicates as leader.
     fn receivers(&self, id: u64) -> Vec<u64> {
         let mut receivers = self.others(id);
         receivers.extend(self.members(id).learners.keys());
         receivers
     }
 
-    /// After how long a majority can have confirmed that this controller leads, if it can.
+    /// Returns the time a majority needs to confirm this controller's leadership, or `None` if it
+    /// cannot.
     pub(super) fn confirmed_after(&self, id: u64) -> Option<Nanos> {
         let term = self.controllers[&id].term;
         let agrees = |other: &u64| self.controllers.get(other).is_some_and(|c| c.term <= term);
@@ -319,7 +319,7 @@ impl State {
         needed.checked_sub(1).map_or(Some(0), |last| delays.get(last).copied())
     }
 
-    /// Whether a majority knows of no later term than the one that this controller leads.
+    /// Returns whether this controller leads `term` and a majority knows no later term.
     pub(super) fn still_leads(&self, id: u64, term: u64) -> bool {
         let voters = &self.members(id).voters;
         let same = |id: &&u64| self.controllers.get(*id).is_some_and(|c| c.term <= term);
@@ -327,7 +327,7 @@ impl State {
         leads && 2 * voters.keys().filter(same).count() > voters.len()
     }
 
-    /// How many entries each other member lacks, and how long ago it has answered.
+    /// Returns each follower's lag in entries and the time since its last response.
     pub(super) fn followers(&self, id: u64) -> BTreeMap<u64, (Option<u64>, Option<Nanos>)> {
         let controller = &self.controllers[&id];
         let Some(lead) = controller.lead() else { return BTreeMap::new() };
@@ -338,13 +338,13 @@ impl State {
         self.receivers(id).into_iter().map(|other| (other, (lag(&other), since(&other)))).collect()
     }
 
-    /// The indices of the last entry, and of the last one that is agreed on.
+    /// Returns the indexes of the last entry and the last committed entry.
     pub(super) fn indices(&self, id: u64) -> (u64, u64) {
         let controller = &self.controllers[&id];
         (self.entries[controller.log].index, self.entries[controller.agreed].index)
     }
 
-    /// When a controller last heard its leader.
+    /// Returns the time of a controller's last contact with its leader.
     pub(super) fn heard(&self, id: u64) -> Nanos {
         self.controllers[&id].life.as_ref().map_or(0, |life| life.heard)
     }

@@ -1,6 +1,7 @@
-//! One controller's handle on the agreement: what `Handle` of the product is to openraft.
+//! One controller's handle to the fast consensus model, the counterpart of the production Raft
+//! handle.
 //!
-//! Owns the waiting for answers and the errors. Each answer says what the product's would.
+//! Implements waiting and error reporting, with the same results as production.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -28,7 +29,7 @@ use crate::disk::Engine;
 
 const POLL: Duration = Duration::from_millis(10);
 
-/// A controller that takes part. Clones are handles of one.
+/// A participating controller. Clones are handles to the same one.
 #[derive(Clone)]
 pub struct Seat(Arc<Inner>);
 
@@ -44,10 +45,10 @@ fn time(nanos: Nanos) -> Duration {
 }
 
 impl Seat {
-    /// Takes part, as a task of the process that has this store open.
+    /// Joins the group. Must run as a task of the process that has the store open.
     ///
     /// # Errors
-    /// The store is another one than the controller had.
+    /// The store differs from the one that this controller used before.
     pub async fn take(
         agreement: &Agreement,
         options: Options,
@@ -69,7 +70,7 @@ impl Seat {
         self.0.options.node_id
     }
 
-    /// Asks the agreement, while this process still takes part.
+    /// Runs a closure on the consensus state, if this process still participates.
     fn with<R>(&self, ask: impl FnOnce(&mut State, u64) -> R) -> Result<R, FatalReason> {
         let mut state = self.0.agreement.lock();
         let life = state.controllers.get(&self.id()).and_then(|c| c.life.as_ref());
@@ -192,7 +193,8 @@ impl Seat {
         }
     }
 
-    /// Members that have answered within this time and lack so many entries at most.
+    /// Returns (lag, ID) of the followers that responded within `within` and lag by at most
+    /// `lag_max` entries.
     fn near(&self, within: Duration, lag_max: u64) -> Vec<(u64, u64)> {
         let followers = self.with(|state, id| state.followers(id)).unwrap_or_default();
         let near = followers.into_iter().filter_map(|(id, (lag, since))| {
@@ -239,7 +241,8 @@ impl Seat {
         }
     }
 
-    /// Takes one step of a change. Voters change by one at a time, so no membership is a joint one.
+    /// Performs one step of a membership change. Voters change one at a time, so there is no joint
+    /// configuration.
     pub(super) async fn change_nodes(
         &self,
         step: Step,
@@ -263,7 +266,7 @@ impl Seat {
         answered.map_err(MembershipError::Fatal)?.map(drop).ok_or(MembershipError::Unknown)
     }
 
-    /// The group as this controller leads it, with its term.
+    /// Returns the group and the term if this controller is the leader.
     pub(super) fn group(&self) -> Option<(Group, u64)> {
         let role = self.role().get();
         let (last, agreed) = self.with(|state, id| state.indices(id)).ok()?;
@@ -279,7 +282,8 @@ impl Seat {
         role.is_leader.then_some((group, role.term))
     }
 
-    /// All controllers of a world know the same level: this says which of them answer.
+    /// Returns the feature level of each reachable controller. All controllers in a world have the
+    /// same level.
     pub(super) fn levels(&self, further: Option<(u64, Peer)>) -> BTreeMap<u64, Level> {
         let near = self.near(2 * self.options().election_max, u64::MAX);
         let answers = |to: &u64| matches!(self.with(|state, id| state.round(id, *to)), Ok(Some(_)));

@@ -1,7 +1,7 @@
-//! Many runs, on some threads.
+//! Campaigns: many seeds run on a pool of threads.
 //!
-//! Owns who runs which seed, and that the figures do not depend on who was faster. A run lives on
-//! one thread from its beginning to its end. Imports single runs.
+//! Each run stays on one thread from start to end. The totals do not depend on the order in which
+//! runs finish.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -16,26 +16,26 @@ use quorate_world::schedule::{self, Plan, Profile};
 use super::outcome::{Figures, Found, Outcome};
 use super::play::{Told, play};
 
-/// Which runs.
+/// Parameters of a campaign.
 #[derive(Debug, Clone)]
 pub struct Campaign {
-    /// The first seed.
+    /// First seed.
     pub from: u64,
-    /// How many.
+    /// Number of seeds.
     pub seeds: u64,
-    /// On how many threads.
+    /// Number of threads.
     pub jobs: u64,
-    /// What kind of plans.
+    /// Kind of plans to generate.
     pub profile: Profile,
-    /// Whether controllers agree without the product's Raft.
+    /// Whether to replace Raft with the fast consensus model.
     pub fast: bool,
-    /// Whether each is run a second time, in a process of its own, and the hashes are compared.
+    /// Whether to repeat each run in a separate process and compare the hashes.
     pub verify: bool,
-    /// No further seed is begun after so many violations.
+    /// Number of violations after which no more seeds are started.
     pub violations_max: u64,
 }
 
-/// Runs a plan. A panic of the simulation itself is a violation, too.
+/// Runs a plan, and reports a panic of the simulation itself as a violation.
 pub fn guarded(plan: &Plan) -> Outcome {
     let run = catch_unwind(AssertUnwindSafe(|| play(plan, Told::Nothing).outcome));
     run.unwrap_or_else(|panic| {
@@ -47,7 +47,7 @@ pub fn guarded(plan: &Plan) -> Outcome {
     })
 }
 
-/// The same run in a fresh process: its hash.
+/// Repeats a run in a new process and returns its trace hash.
 fn hash_elsewhere(seed: u64, profile: Profile, fast: bool) -> Result<u64, String> {
     let program = std::env::current_exe().map_err(|e| e.to_string())?;
     let output = Command::new(program)
@@ -79,13 +79,13 @@ fn one(campaign: &Campaign, seed: u64) -> Outcome {
 }
 
 impl Campaign {
-    /// The plan of a seed.
+    /// Generates the plan for a seed.
     pub fn plan(&self, seed: u64) -> Plan {
         schedule::generate(seed, self.profile).fast(self.fast)
     }
 
-    /// Runs all seeds; `each` is told of every run as it ends. Returns the sums, and the runs in
-    /// which something was found, by seed.
+    /// Runs all seeds and calls `each` as every run finishes. Returns the totals and the failed
+    /// runs, ordered by seed.
     pub fn run(&self, mut each: impl FnMut(&Outcome)) -> (Figures, Vec<Outcome>) {
         let next = AtomicU64::new(self.from);
         let end = self.from.saturating_add(self.seeds);

@@ -1,36 +1,35 @@
-//! What the agreed state tells of a run: its history, for a person, for counting, and for the judge.
+//! Reads the cluster's event history from the committed state, for reports, counters and checkers.
 //!
-//! Owns the reading of the cluster's own history, in which every decision is an event. A state can
-//! be passed over (several commands are applied at once), an event cannot.
+//! Every decision is recorded as an event. An observer can miss a state when several commands are
+//! applied at once, but it cannot miss an event.
 
 use quorate_domain::event::{AtStake, Event, EventKind};
 use quorate_domain::state::{ClusterState, OperationKind, Outcome, Stage};
 use quorate_types::Epoch;
 use quorate_world::check::Guard;
 
-/// What was counted.
+/// Counters of primary changes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counted {
-    /// Primaries that were opened for writes, the first one not counted.
+    /// Number of primaries that opened for writes, excluding the first. Includes switchovers.
     pub takeovers: u64,
-    /// Switchovers that were done as asked.
+    /// Number of switchovers that completed as requested.
     pub switchovers: u64,
 }
 
-/// A piece of news.
+/// A newly observed history event.
 #[derive(Debug, Clone, PartialEq)]
 pub struct News {
-    /// The event.
     pub event: Event,
-    /// What the grant gave up, where it is one that gives up anything: its epoch, and the
-    /// configurations that were in force.
+    /// For a grant that accepts data loss: its epoch and the synchronous configurations that were
+    /// in force.
     pub gave_up: Option<(u64, Vec<Guard>)>,
 }
 
-/// Follows the history of the cluster.
+/// Incremental reader of the cluster's history.
 #[derive(Debug, Clone, Default)]
 pub struct Control {
-    /// The number of the next event.
+    /// ID of the next unread event.
     next: u64,
     active: u64,
     counted: Counted,
@@ -38,7 +37,7 @@ pub struct Control {
 }
 
 impl Control {
-    /// What is new in this state, oldest first.
+    /// Returns the events added since the last call, oldest first.
     pub fn news(&mut self, state: &ClusterState) -> Vec<News> {
         let mut news = Vec::new();
         if state.next_event <= self.next {
@@ -59,7 +58,7 @@ impl Control {
         news
     }
 
-    /// What was counted so far.
+    /// Returns the counters so far.
     pub fn counted(&self) -> Counted {
         let takeovers = self.active.saturating_sub(1);
         Counted { takeovers, ..self.counted }
@@ -81,8 +80,8 @@ impl Control {
     }
 }
 
-/// The configurations that were in force when `epoch` was granted. What was covered stays in force
-/// until the epoch is active; afterwards only what was not covered is known.
+/// Returns the synchronous configurations in force when `epoch` was granted. Covered configurations
+/// stay in force until the epoch is active. After that, only the uncovered ones are known.
 fn guards(state: &ClusterState, epoch: Epoch, stake: &AtStake) -> Vec<Guard> {
     let uncovered = stake.uncovered.iter().map(|u| u.config.epoch);
     let mut guards: Vec<Guard> =
@@ -98,7 +97,7 @@ fn guards(state: &ClusterState, epoch: Epoch, stake: &AtStake) -> Vec<Guard> {
     guards
 }
 
-/// An event in English.
+/// Describes an event in English.
 pub fn words(event: &Event) -> String {
     let epoch = event.epoch;
     match &event.kind {

@@ -1,7 +1,4 @@
-//! What is done with a plan that fails: it is made small, told, and kept as a file.
-//!
-//! Owns the order of these, and the text. Imports single runs, the search for smaller plans, and
-//! timelines.
+//! Handling of failing plans: shrinking, reporting, saving and loading.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,17 +10,17 @@ use super::campaign::guarded;
 use super::outcome::Found;
 use super::play::{Played, Told, play};
 
-/// Most lines of a timeline.
+/// Maximum number of event lines in a report.
 pub const LINES_MAX: usize = 90;
 
-/// Makes a failing plan small: what is left breaks the same rule.
+/// Shrinks a failing plan to a smaller one that violates the same rule.
 pub fn smaller(plan: &Plan, found: &Found, runs_max: u32) -> Shrunk {
     shrink(plan, runs_max, |candidate| {
         guarded(candidate).found.is_some_and(|again| again.rule == found.rule)
     })
 }
 
-/// Plays a plan and tells it.
+/// Runs a plan and returns its report.
 pub fn told(plan: &Plan) -> String {
     let Played { outcome, story, .. } = play(plan, Told::Story);
     let (faults, operations) = (plan.faults.len(), plan.operations.len());
@@ -42,10 +39,10 @@ pub fn told(plan: &Plan) -> String {
     [head, story, end, hash].concat()
 }
 
-/// Writes a plan into a directory, which is made where it is missing.
+/// Saves a plan in a directory, creating the directory if necessary.
 ///
 /// # Errors
-/// It cannot be written.
+/// The file cannot be written.
 pub fn keep(plan: &Plan, dir: &Path, name: &str) -> std::io::Result<PathBuf> {
     fs::create_dir_all(dir)?;
     let path = dir.join(format!("{name}.json"));
@@ -53,10 +50,10 @@ pub fn keep(plan: &Plan, dir: &Path, name: &str) -> std::io::Result<PathBuf> {
     Ok(path)
 }
 
-/// Reads a plan of a file.
+/// Loads a plan from a file.
 ///
 /// # Errors
-/// It cannot be read, or is no plan.
+/// The file cannot be read or is not a valid plan.
 pub fn kept(path: &Path) -> Result<Plan, String> {
     let text = fs::read_to_string(path).map_err(|e| format!("{}: {e}", path.display()))?;
     schedule::read(&text).map_err(|e| format!("{}: {e}", path.display()))

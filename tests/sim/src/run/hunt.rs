@@ -1,7 +1,7 @@
-//! Mutants: how many seeds it takes to find each rule that is left out.
+//! Mutant search: how many seeds it takes to detect each mutant, and the table of results.
 //!
-//! Owns the search and its table. A mutant is left out in a whole process, so each has one of its
-//! own. What is found counts only where the same plan is clean with the rule in place.
+//! A mutant applies to a whole process, so each search runs in its own process. A violation counts
+//! only if the same plan passes without the mutant.
 
 use std::io::Read;
 use std::path::Path;
@@ -20,46 +20,47 @@ use super::failure::kept;
 use super::outcome::Found;
 use crate::mutants::{CASES, Case, FOUND_ELSEWHERE, Needs, World};
 
-/// What a search came to.
+/// Result of the search for one mutant.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hunt {
-    /// How many plans were run without the rule.
+    /// Number of plans run with the mutant.
     pub seeds: u64,
-    /// The seed that found it.
+    /// The seed that detected the mutant.
     pub seed: Option<u64>,
-    /// Its profile.
+    /// Profile of that seed.
     pub profile: String,
-    /// What was found.
+    /// The violation that the mutant caused.
     pub found: Option<Found>,
-    /// Seeds, with their profiles, that fail with the rule in place, too: they find something else.
+    /// Seeds and profiles that also fail without the mutant, so they reveal a different bug.
     pub unclean: Vec<(u64, String)>,
-    /// Simulated time without the rule, in milliseconds.
+    /// Simulated time with the mutant, in milliseconds.
     pub simulated_ms: u64,
-    /// Real time of all of it, in milliseconds.
+    /// Total real time, in milliseconds.
     pub wall_ms: u64,
-    /// Whether a run did not end.
+    /// Whether a run failed to terminate.
     pub endless: bool,
 }
 
-/// How much longer than its bound a search may take, since a run is not broken off.
+/// Extra time that a search may take beyond its limit, because a run in progress is not
+/// interrupted.
 const GRACE: Duration = Duration::from_secs(60);
-/// What stands for the profile of a plan that is not drawn.
+/// Profile name reported for a fixed plan from `directed/`.
 const DIRECTED: &str = "directed";
-/// How often it is looked whether a search has ended.
+/// Interval between checks of whether a search process has exited.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// How long is searched at most for one case.
+/// Limits of the search for one mutant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bounds {
-    /// The first seed.
+    /// First seed.
     pub from: u64,
-    /// Most runs without the rule.
+    /// Maximum number of runs with the mutant.
     pub seeds_max: u64,
-    /// No run is begun after so long, in seconds of real time.
+    /// Real time, in seconds, after which no new run starts.
     pub wall_s_max: u64,
 }
 
-/// The profiles in which a mutant can do harm. Their plans take turns.
+/// Returns the profiles in which a mutant can do harm. They are used in rotation.
 pub fn profiles(case: &Case) -> &'static [Profile] {
     match case.needs {
         Needs::Nothing => &[Profile::All],
@@ -83,7 +84,7 @@ pub fn profiles(case: &Case) -> &'static [Profile] {
     }
 }
 
-/// The plan of a run, and what its kind is called.
+/// Returns the plan for a run and the name of its profile.
 fn plan(case: &Case, seed: u64, run: u64) -> Result<(Plan, &'static str), String> {
     let profiles = profiles(case);
     if case.needs == Needs::Directed {
@@ -94,12 +95,12 @@ fn plan(case: &Case, seed: u64, run: u64) -> Result<(Plan, &'static str), String
     Ok((schedule::generate(seed, profile).fast(case.world == World::Fast), profile.name()))
 }
 
-/// Runs seeds without a rule until something is found that is right with it. Of this process. What
-/// is found counts only where the same plan ends well with the rule in place.
+/// Runs seeds with a mutant in this process until a plan fails with the mutant and passes without
+/// it.
 ///
 /// # Errors
-/// Its directed plan cannot be read.
-#[allow(clippy::disallowed_methods)] // how long it takes is measured in real time
+/// The mutant's directed plan cannot be read.
+#[allow(clippy::disallowed_methods)] // elapsed time is measured in real time
 pub fn search(case: &Case, bounds: Bounds) -> Result<Hunt, String> {
     let begun = Instant::now();
     let mut hunt = Hunt::default();
@@ -128,16 +129,16 @@ pub fn search(case: &Case, bounds: Bounds) -> Result<Hunt, String> {
     Ok(hunt)
 }
 
-/// The case of a name.
+/// Looks up a case by mutant name.
 pub fn case(name: &str) -> Option<&'static Case> {
     CASES.iter().find(|case| case.name() == name)
 }
 
-/// Searches for all of them, or for the named ones, each in a process of its own. `each` is told of
-/// every one as it ends. Returns whether all were found.
+/// Searches for the named mutants, or for all, each in its own process. Calls `each` as every
+/// search finishes. Returns whether all were detected.
 ///
 /// # Errors
-/// There is no such mutant, or no process could be started.
+/// A name is unknown, or a process could not be started.
 pub fn all(
     only: &[String],
     bounds: Bounds,
@@ -178,7 +179,7 @@ pub fn all(
     verdict.into_inner().unwrap_or_else(|e| e.into_inner())
 }
 
-#[allow(clippy::disallowed_methods)] // another process is waited for in real time
+#[allow(clippy::disallowed_methods)] // waits for another process in real time
 fn elsewhere(case: &Case, bounds: Bounds) -> Result<Hunt, String> {
     let program = std::env::current_exe().map_err(|e| e.to_string())?;
     let mut child = Command::new(program)
@@ -189,7 +190,7 @@ fn elsewhere(case: &Case, bounds: Bounds) -> Result<Hunt, String> {
         .stderr(Stdio::inherit())
         .spawn()
         .map_err(|e| e.to_string())?;
-    // A run that never ends would keep the search from its own end.
+    // A run that never terminates would block the search forever.
     let begun = Instant::now();
     let patience = Duration::from_secs(bounds.wall_s_max).saturating_add(GRACE);
     while child.try_wait().map_err(|e| e.to_string())?.is_none() {
@@ -206,7 +207,7 @@ fn elsewhere(case: &Case, bounds: Bounds) -> Result<Hunt, String> {
     serde_json::from_str(&text).map_err(|e| e.to_string())
 }
 
-/// A line of the table.
+/// Formats one row of the result table.
 pub fn line(case: &Case, hunt: &Hunt) -> String {
     let (result, profile) = match (&hunt.found, hunt.seed) {
         (Some(found), Some(seed)) => {
@@ -235,6 +236,6 @@ pub fn line(case: &Case, hunt: &Hunt) -> String {
     )
 }
 
-/// The head of the table.
+/// Header of the result table.
 pub const HEAD: &str = "| rule left out | found by | seeds | profile | simulated hours | time |\n\
                         |---|---|---|---|---|---|";

@@ -1,66 +1,64 @@
-//! What a run came to, as numbers and as what was found.
+//! Outcome of a run (counters and the first violation), and totals over many runs.
 //!
-//! Owns the line that one process hands to another. Imports the rules.
+//! Outcomes are serialized to pass them between processes.
 
 use serde::{Deserialize, Serialize};
 
 use quorate_world::check::Rule;
 
-/// What was found wrong.
+/// A violation in serializable form.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Found {
-    /// Name of the rule.
+    /// Name of the violated rule.
     pub rule: String,
-    /// When, in microseconds of true time since the run began.
+    /// Time of the violation, in microseconds of true time since the start of the run.
     pub at_us: u64,
-    /// What, for a person.
+    /// Human-readable description.
     pub what: String,
 }
 
 impl Found {
-    /// The rule.
+    /// Returns the violated rule, if the name is a known rule.
     pub fn rule(&self) -> Option<Rule> {
         Rule::named(&self.rule)
     }
 }
 
-/// How a run went.
+/// Summary of one run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outcome {
-    /// The seed.
     pub seed: u64,
-    /// Hash of everything that was traced.
+    /// Hash of the whole trace.
     pub hash: u64,
     /// Simulated time.
     pub simulated_ms: u64,
-    /// How often a task was polled.
+    /// Number of task polls.
     pub polls: u64,
-    /// Primaries that were opened for writes, the first one not counted.
+    /// Number of primaries that opened for writes, excluding the first.
     pub takeovers: u64,
-    /// Switchovers that were done as asked.
+    /// Number of switchovers that completed as requested.
     pub switchovers: u64,
-    /// Writes that were acknowledged.
+    /// Number of acknowledged writes.
     pub acknowledged: u64,
-    /// Writes that were refused.
+    /// Number of refused writes.
     pub refused: u64,
-    /// Writes of which nothing is known.
+    /// Number of writes with an unknown outcome.
     pub unknown: u64,
-    /// How long it took to heal once faults had ended; `None` where it has not.
+    /// Recovery time after the faults ended, or `None` if the cluster did not recover.
     pub healed_ms: Option<u64>,
-    /// What was found first.
+    /// The first violation.
     pub found: Option<Found>,
 }
 
-/// Sums over runs.
+/// Totals over many runs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Figures {
-    /// Runs.
     pub runs: u64,
-    /// Those in which something was found.
+    /// Number of runs with a violation.
     pub violations: u64,
-    /// Runs that had to heal, and did.
+    /// Number of runs in which the cluster recovered.
     pub healed: u64,
-    /// Sum of the times that took, and the longest.
+    /// Sum and maximum of the recovery times.
     pub healed_ms: (u64, u64),
     simulated_ms: u64,
     takeovers: u64,
@@ -73,7 +71,7 @@ pub struct Figures {
 }
 
 impl Figures {
-    /// Adds a run. The order matters to the hash: by seed.
+    /// Adds a run. Add runs in seed order, because the hash depends on the order.
     pub fn add(&mut self, outcome: &Outcome) {
         self.runs += 1;
         self.violations += u64::from(outcome.found.is_some());
@@ -91,7 +89,7 @@ impl Figures {
         self.hash = (self.hash.rotate_left(7) ^ outcome.hash).wrapping_mul(0x0100_0000_01B3);
     }
 
-    /// All of it, for a person. `wall_s` is how long it took, in seconds.
+    /// Formats the totals for display. `wall_s` is the elapsed real time in seconds.
     pub fn text(&self, wall_s: f64) -> String {
         let hours = self.simulated_ms as f64 / 3_600_000.0;
         let mean = self.healed_ms.0.checked_div(self.healed).unwrap_or(0);

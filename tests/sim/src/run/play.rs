@@ -1,8 +1,7 @@
-//! One run: the world of a plan with clients in it, a safety phase with faults, a heal phase
-//! without, and the verdict.
+//! Runs one plan: a safety phase with clients and faults, a recovery phase without faults, and the
+//! verdict.
 //!
-//! Owns the order of these. Everything that is judged was told by clients, or seen from outside of
-//! all processes. Imports the world, its faults, clients and the judge.
+//! The checkers use only what clients report and what is observable from outside all processes.
 
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -22,40 +21,39 @@ use crate::database::Databases;
 use crate::node;
 use crate::world::{Observer, Sim, cluster_name};
 
-/// How much is told of a run.
+/// Amount of detail recorded for a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Told {
-    /// Only how it ended.
+    /// Only the outcome.
     Nothing,
-    /// A timeline.
+    /// An event report.
     Story,
-    /// A timeline, and every line of the trace.
+    /// An event report and the full trace.
     Trace,
-    /// A timeline; every line of the trace is printed as it comes.
+    /// An event report, with each trace line printed as it occurs.
     Printed,
 }
 
-/// A run that has ended.
+/// Results of a finished run.
 #[derive(Debug, Clone)]
 pub struct Played {
-    /// In numbers.
     pub outcome: Outcome,
-    /// The timeline, where it was asked for.
+    /// The event report, if requested.
     pub story: String,
-    /// The trace, where it was asked for.
+    /// The trace, if requested.
     pub trace: Vec<String>,
 }
 
-/// How often members are asked in the heal phase, in milliseconds.
+/// Interval between member queries in the recovery phase, in milliseconds.
 const ASK_MS: u64 = 500;
-/// Longer than a controller that is to be added is waited for.
+/// Time to wait for a controller change. Longer than the expiry time of a controller invitation.
 const CHANGE_MS: u64 = 120_000;
-/// How often somebody sees to it that a machine's sockets are there.
+/// Interval between checks that a machine's listener is running.
 const SOCKETS: Duration = Duration::from_millis(20);
-/// Most writes of a violation that are told about.
+/// Maximum number of writes that the report of a violation describes.
 const WRITES_TOLD: usize = 5;
 
-/// Clients tell the observer's judge, and a person where one listens.
+/// Passes client observations to the checker, and to the event log if a report is requested.
 #[derive(Clone)]
 struct Book {
     observer: Observer,
@@ -86,12 +84,12 @@ fn millis() -> u64 {
     exec::now() / 1_000_000
 }
 
-/// A run that goes on.
+/// A run in progress.
 struct Run {
     sim: Sim,
     clients: Clients<Book>,
     control: Control,
-    /// The index of the newest agreed state that was looked at.
+    /// Index of the newest committed state inspected so far.
     index: u64,
     healed_ms: Option<u64>,
 }
@@ -101,7 +99,8 @@ pub fn play(plan: &Plan, told: Told) -> Played {
     play_with(plan, told, |databases| databases)
 }
 
-/// Runs a plan whose clients reach the databases through `front`: one that lies shows what is found.
+/// Runs a plan whose clients reach the databases through a wrapper. Tests pass a faulty wrapper to
+/// verify the checkers.
 pub fn play_with<S: Servers>(plan: &Plan, told: Told, front: fn(Databases) -> S) -> Played {
     let sim = Sim::build(plan);
     let servers = front(sim.databases().clone());
@@ -126,13 +125,13 @@ pub fn play_with<S: Servers>(plan: &Plan, told: Told, front: fn(Databases) -> S)
             let count = run.control.counted().takeovers;
             run.sim.observer().seen().judge.failovers(micros(), count, expected);
         }
-        // Whatever it was is with the judge.
+        // The checker has already recorded any violation.
         let _ = run.heal();
     }
     run.verdict(told)
 }
 
-/// Sees to it that a machine takes connections for its server, whenever it has power.
+/// Keeps a machine's client listener running whenever the machine has power.
 async fn sockets(servers: impl Servers, node: node::Node, machine: MachineId) {
     let mut scope = None;
     loop {
@@ -143,11 +142,11 @@ async fn sockets(servers: impl Servers, node: node::Node, machine: MachineId) {
     }
 }
 
-/// A run ends early where something is found.
+/// `Break` ends a run early after a violation.
 type Flow = ControlFlow<()>;
 
 impl Run {
-    /// Runs to a time, in milliseconds, and looks after each step.
+    /// Runs until a time in milliseconds, and runs the checkers after each step.
     fn until(&mut self, at_ms: u64) -> Flow {
         let Run { sim, control, index, .. } = self;
         let flow = sim.run_until(at_ms, &mut |sim| look(sim, control, index));
@@ -157,11 +156,11 @@ impl Run {
         }
     }
 
-    /// Asks all members; `None` where something was found meanwhile.
+    /// Queries all members. Returns `None` if a violation occurs in the meantime.
     fn ask(&mut self) -> Option<Vec<Final>> {
         let mut answer = self.clients.ask_all();
         loop {
-            // Asking has a bound of its own.
+            // The queries have their own timeout.
             if self.until(millis() + ASK_MS / 5).is_break() {
                 return None;
             }
@@ -173,8 +172,8 @@ impl Run {
         }
     }
 
-    /// Without faults the cluster comes back: some client's write is acknowledged, and once writers
-    /// have stopped all members hold the same.
+    /// Runs the recovery phase. Without faults, some write must be acknowledged, and after the
+    /// writers stop all members must hold the same rows.
     fn heal(&mut self) -> Flow {
         let plan = self.sim.plan();
         let deadline = plan.horizon_ms + plan.heal_ms;
@@ -199,7 +198,7 @@ impl Run {
                 self.healed_ms = Some(millis() - horizon);
                 break;
             }
-            // Nothing more can be asked of it than that it breaks no promise.
+            // The plan does not guarantee recovery, only safety.
             if !asked && millis() > horizon + 30_000 {
                 break;
             }
@@ -221,7 +220,7 @@ impl Run {
         ControlFlow::Continue(())
     }
 
-    /// A change of the controllers that is under way ends as well, done or expired.
+    /// Waits for a pending controller change to complete or expire.
     fn end_change(&mut self) -> Flow {
         let deadline = millis() + CHANGE_MS;
         loop {
@@ -282,7 +281,7 @@ impl Run {
     }
 }
 
-/// Looks at the world from outside, after each step.
+/// Runs the checkers on the world's state after each step.
 fn look(sim: &Sim, control: &mut Control, index: &mut u64) -> ControlFlow<String> {
     let mut seen = sim.observer().seen();
     let at = micros();

@@ -1,11 +1,12 @@
-//! A fault that waits for what is never told would never strike, and its scene would check nothing.
+//! Tests that every trigger event is emitted. Otherwise a fault that waits for it would never fire,
+//! and its scenario would check nothing.
 
 use quorate_sim::run::failure::told;
 use quorate_world::schedule::{
     Act, Event, Fault, Kind, Operation, Plan, Profile, Topology, Who, Wipe, generate,
 };
 
-/// Whoever adds an event has to give it a place here, and a cause below.
+/// Enumerates the events. A new event needs an arm here and a cause in the test below.
 fn next(event: Event) -> Option<Event> {
     Some(match event {
         Event::Elected => Event::Closed,
@@ -32,7 +33,7 @@ fn every_event_strikes_the_fault_that_waits_for_it() {
     let harmless = Kind::WallStep { node: Who::Node(0), by_ms: 1 };
     let mut faults: Vec<Fault> =
         events.iter().map(|event| Fault::at(0, harmless.clone()).on(*event, 0)).collect();
-    // Its clients go on, so that it has to be rewound.
+    // Clients keep writing to the isolated primary, so it must be rewound.
     faults.push(Fault::at(9000, Kind::Isolate { node: Who::Holder, clients: false }).lasting(8000));
     let wiped = Kind::WipeDisk { node: Who::Standby(0), what: Wipe::Data };
     faults.push(Fault::at(45_000, wiped).lasting(100));

@@ -1,5 +1,5 @@
-//! Controllers alone in the simulated world: production's Raft part and planner, without members.
-//! Where it does not concern Raft's own store, what stands in for it in fast runs does the same.
+//! Tests of controllers without members: production Raft and the planner in the simulated world.
+//! Tests that do not concern Raft's own store also run with the fast consensus model.
 
 use std::ops::ControlFlow;
 use std::process::Command as Process;
@@ -17,7 +17,7 @@ use quorate_world::schedule::{
     self, Act, Controller, Fault, Kind, Operation, Plan, Profile, Topology, Who, Wipe,
 };
 
-/// A plan of voters, and of spare controllers after them, without members and without faults.
+/// Builds a plan with voters followed by spare controllers, and with no members or faults.
 fn plan(seed: u64, voters: usize, spares: usize) -> Plan {
     let mut plan = schedule::generate(seed, Profile::Calm);
     plan.topology = Topology::of(voters + spares);
@@ -45,7 +45,7 @@ fn run(sim: &Sim, for_ms: u64) {
     assert_eq!(sim.observer().seen().judge.violation(), None);
 }
 
-/// Runs until something holds.
+/// Runs until a condition holds.
 fn until(sim: &Sim, what: &str, limit_ms: u64, mut holds: impl FnMut(&Sim) -> bool) {
     for _ in 0..limit_ms.div_ceil(10) {
         if holds(sim) {
@@ -67,7 +67,7 @@ fn command(name: &str) -> Command {
     Command { cluster, at: WallMillis(1), change: Change::CreateCluster { spec } }
 }
 
-/// Proposes a cluster of this name on a node, and tells whether that was answered.
+/// Proposes a new cluster on a node. The returned flag is set when the proposal succeeds.
 fn propose(sim: &Sim, node: usize, name: &str) -> Arc<Mutex<bool>> {
     let created = Arc::new(Mutex::new(false));
     if let (Some(part), Some(scope)) = (sim.nodes()[node].part(), sim.nodes()[node].daemon()) {
@@ -80,7 +80,7 @@ fn propose(sim: &Sim, node: usize, name: &str) -> Arc<Mutex<bool>> {
     created
 }
 
-/// Creates a cluster of this name through whoever leads.
+/// Creates a cluster through the current leader.
 fn create(sim: &Sim, name: &str) {
     for _ in 0..30 {
         let created = propose(sim, leader(sim), name);
@@ -105,7 +105,7 @@ fn all_have(sim: &Sim, nodes: &[usize], count: usize) {
     });
 }
 
-/// A run with a bit of everything; returns its hash.
+/// Runs a scenario with a daemon crash and a power loss, and returns its trace hash.
 fn story(seed: u64) -> u64 {
     let sim = started(&plan(seed, 3, 0));
     create(&sim, "a");
@@ -173,11 +173,11 @@ fn one_that_was_away_for_long_gets_a_snapshot() {
     create(&sim, "a");
     let node = (leader(&sim) + 1) % 3;
     sim.nodes()[node].power_off(false);
-    // Purging begins with 256 entries that a snapshot covers.
+    // Purging starts once a snapshot covers 256 entries.
     for _ in 0..300 {
         create(&sim, "b");
     }
-    // The leader keeps what one that it does not reach may need; the other follower does not.
+    // The leader retains entries for an unreachable follower, but the other follower does not.
     sim.nodes()[leader(&sim)].power_off(false);
     sim.world().keep_trace(true);
     sim.nodes()[node].power_on();
@@ -202,7 +202,7 @@ fn a_store_that_fails_is_opened_anew_in_the_same_process() {
         sim.nodes()[node].disk().fail(false);
         all_have(&sim, &[0, 1, 2], 2);
         assert_eq!(sim.nodes()[node].daemon(), daemon);
-        // A disk that does nothing at all: the leader gives up, and comes back.
+        // With a stuck disk, the leader steps down and later rejoins.
         let node = leader(&sim);
         sim.nodes()[node].disk().stick(true);
         propose(&sim, node, "c");
@@ -213,7 +213,7 @@ fn a_store_that_fails_is_opened_anew_in_the_same_process() {
     }
 }
 
-/// Controllers under the faults of a plan, with a command every 300 ms; returns the hash.
+/// Runs controllers under a plan's faults, with a command every 300 ms. Returns the trace hash.
 fn storm(seed: u64, fast: bool) -> u64 {
     let mut plan = schedule::generate(seed, Profile::All).fast(fast);
     plan.topology.nodes.iter_mut().for_each(|node| node.member = None);
@@ -265,7 +265,7 @@ fn controllers_come_and_go() {
             let part = sim.nodes()[leader(sim)].part().unwrap();
             part.raft.metrics().voters.keys().copied().collect()
         };
-        // A spare that starts beside the founders is refused, and its daemon starts again after 11 s.
+        // A spare that starts with the founders is refused, and its daemon restarts after 11 s.
         run(&sim, 14_000);
         assert_eq!(voters(&sim), [1, 2, 3, 4]);
         run(&sim, 6_000);

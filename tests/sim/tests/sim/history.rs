@@ -1,4 +1,4 @@
-//! What a run reads in the agreed history.
+//! Tests of the reader of the cluster's event history.
 
 use quorate_domain::event::{AtStake, Event, EventKind};
 use quorate_domain::state::{ClusterSpec, ClusterState, OperationKind, Outcome, Stage, Tenure};
@@ -33,7 +33,7 @@ fn news_come_once_and_are_counted() {
     happens(&mut state, 2, EventKind::Activated { member: m("m0") });
     assert_eq!(control.news(&state).len(), 1);
     assert_eq!(control.news(&state), vec![]);
-    // The first primary is no takeover.
+    // The first primary does not count as a failover.
     assert_eq!(control.counted().takeovers, 0);
     let kind = OperationKind::Switchover { target: m("m1") };
     let by = "operator".to_owned();
@@ -66,7 +66,7 @@ fn a_grant_without_proof_tells_what_it_gives_up() {
     let kept = Guard { epoch: 3, covered: true };
     for (stage, guards) in [
         (Stage::Granted, vec![lost, kept]),
-        // What was covered is not known any more.
+        // Once the epoch is active, covered configurations are no longer known.
         (Stage::Active { postmaster_start_us: 1 }, vec![lost]),
     ] {
         let (mut state, mut control) = (state(), Control::default());

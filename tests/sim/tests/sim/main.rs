@@ -1,4 +1,5 @@
-//! The simulator by itself. One program, since each would compile Raft again.
+//! Tests of the simulator itself. They share one binary because each binary would compile Raft
+//! again.
 
 mod events;
 mod group;

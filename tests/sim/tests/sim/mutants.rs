@@ -1,13 +1,13 @@
-//! The tables of the mutants.
+//! Tests that the mutant tables are complete.
 
 use std::collections::BTreeSet;
 
 use quorate_sim::mutants::{CASES, FOUND_ELSEWHERE, KEPT_TWICE};
 
-/// A rule that is in no list would be left out by nobody, and nobody would miss it.
+/// A mutant that is in no table would never be tested, and the omission would go unnoticed.
 #[test]
 fn every_mutant_is_looked_for_or_is_known_to_be_kept_twice() {
-    // An enum does not list its variants: its source does.
+    // An enum cannot list its variants, so parse its source.
     let source = include_str!("../../../../src/domain/mutant.rs");
     let lines = source.lines().skip_while(|line| *line != "pub enum Mutant {");
     let variants = lines.take_while(|line| *line != "}").map(str::trim);

@@ -1,4 +1,4 @@
-//! Whole nodes in the simulated world: controllers, agents and databases, without clients.
+//! Tests of complete simulated nodes (controllers, agents and databases) without clients.
 
 use std::ops::ControlFlow;
 
@@ -24,8 +24,8 @@ fn run(sim: &Sim, until_ms: u64) {
     assert_eq!(sim.observer().seen().judge.violation(), None);
 }
 
-/// Runs until a member is open for writes in an epoch above `above`, and so many stream from it.
-/// Returns its node and that epoch.
+/// Runs until a member accepts writes in an epoch greater than `above`, with at least `standbys`
+/// streaming from it. Returns its node and epoch.
 fn until(sim: &Sim, what: &str, above: u64, standbys: usize) -> (usize, u64) {
     let limit = exec::now() / 1_000_000 + 60_000;
     loop {
@@ -56,7 +56,7 @@ fn a_cluster_comes_up_and_fails_over() {
         let crash = Kind::CrashBackend { node: Who::Node(first) };
         sim.databases().begin(sim.nodes()[first].place(), 0, &crash);
         until(&sim, "it fails over", epoch, 2);
-        // Without a standby that confirms commits nobody could take over.
+        // Failover needs a synchronous standby, so wait for one.
         run(&sim, exec::now() / 1_000_000 + 12_000);
         let (second, epoch) = until(&sim, "it stays whole", epoch, 2);
         sim.nodes()[second].power_off(false);

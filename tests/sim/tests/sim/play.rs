@@ -1,4 +1,4 @@
-//! Whole runs: the runner, clients, judge and figures.
+//! Tests of complete runs: the runner, clients, checkers and counters.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -9,7 +9,7 @@ use quorate_world::check::Value;
 use quorate_world::clients::{Backend, Commit, Refused, Role, Servers};
 use quorate_world::schedule::{Fault, Kind, Node, Plan, Profile, Topology, Who, generate};
 
-/// Servers that lose rows: each shows only those that were written on it.
+/// Faulty servers that lose rows: each shows only the rows that were written on it.
 #[derive(Clone)]
 struct Apart {
     databases: Databases,
@@ -51,7 +51,7 @@ impl Servers for Apart {
     }
 }
 
-/// Three nodes; the machine of the primary loses power once.
+/// Builds a plan with three nodes in which the primary's machine loses power once.
 fn plan() -> Plan {
     let mut plan = generate(3, Profile::Calm);
     plan.topology = Topology::of(3);
@@ -73,7 +73,7 @@ fn a_run_is_judged_counted_and_told() {
     assert!(story.contains("the machine n0 loses power") || story.contains("loses power"));
     assert!(story.contains("opens for writes in epoch"), "{story}");
     assert!(story.lines().count() < 110 && trace.is_empty());
-    // The same again, told or not.
+    // The outcome does not depend on the verbosity.
     let again = play(&plan(), Told::Nothing).outcome;
     assert_eq!(again, outcome);
     let traced = play(&plan(), Told::Trace);

@@ -1,7 +1,7 @@
-//! What controllers agree on.
+//! Checker for the replicated control state.
 //!
-//! Owns the rules about replicated state: every state keeps the domain's invariants, what is applied
-//! at one index is the same everywhere, and a term has one leader. Imports the domain.
+//! Every state must satisfy the domain's invariants, all controllers must apply the same state at
+//! each index, and each term must have at most one leader.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,22 +12,22 @@ use quorate_domain::state::ControlState;
 use super::violation::{Micros, Rule, Violation};
 use crate::schedule::Node;
 
-/// So many of the latest states are remembered. One that lags further is compared from where it has
-/// caught up.
+/// Number of recent log indexes whose states are retained. A controller that lags further is
+/// compared once it catches up.
 const REMEMBERED: u64 = 20_000;
 
-/// Watches all controllers.
+/// Compares the states and leadership claims of all controllers.
 #[derive(Debug, Clone, Default)]
 pub struct Agreement {
-    /// By index: who applied it first, and the state after it.
+    /// For each log index: the first controller that applied it, and the resulting state.
     states: BTreeMap<u64, (Node, Arc<ControlState>)>,
-    /// How far each has come, in this life of its process.
+    /// Last index applied by each controller's current process.
     applied: BTreeMap<Node, u64>,
     leaders: BTreeMap<u64, Node>,
 }
 
 impl Agreement {
-    /// A controller has applied everything up to `index`, and its state is this now.
+    /// Checks a controller's state after it has applied all entries up to `index`.
     pub fn applied(
         &mut self,
         at: Micros,
@@ -76,13 +76,13 @@ impl Agreement {
         found
     }
 
-    /// A controller's process has ended. Its next life may begin at an earlier index: what it had
-    /// applied need not have been on its disk.
+    /// Records that a controller's process has exited. The next process may start at an earlier
+    /// index, because applied state need not be on disk.
     pub fn ended(&mut self, node: Node) {
         self.applied.remove(&node);
     }
 
-    /// A controller says that it leads a term.
+    /// Checks a controller's claim to lead a term.
     pub fn leads(&mut self, at: Micros, node: Node, term: u64) -> Option<Violation> {
         let leader = *self.leaders.entry(term).or_insert(node);
         (leader != node).then(|| {
@@ -91,13 +91,13 @@ impl Agreement {
         })
     }
 
-    /// The newest state that any controller has applied.
+    /// Returns the newest state that any controller has applied, with its index.
     pub fn newest(&self) -> Option<(u64, &Arc<ControlState>)> {
         self.states.last_key_value().map(|(index, (_, state))| (*index, state))
     }
 }
 
-/// Where two states differ first, as text.
+/// Returns excerpts of two states around their first difference.
 fn difference(a: &ControlState, b: &ControlState) -> String {
     let text = |s: &ControlState| serde_json::to_string(s).unwrap_or_default();
     let (a, b) = (text(a), text(b));
@@ -141,7 +141,7 @@ mod tests {
         for (index, state) in states.iter().enumerate() {
             assert_eq!(agreement.applied(1, 0, index as u64, state), vec![]);
         }
-        // Another jumps, as with a snapshot; a third starts again at an older one.
+        // A second controller skips ahead, as with a snapshot, and then restarts at an older index.
         let copy = Arc::new(ControlState::clone(&states[2]));
         assert_eq!(agreement.applied(2, 1, 2, &copy), vec![]);
         agreement.ended(1);
@@ -179,7 +179,7 @@ mod tests {
         bad.clusters.values_mut().for_each(|c| c.next_event = 100);
         let found = agreement.applied(1, 0, 1, &Arc::new(bad));
         assert!(found.iter().all(|v| v.rule == Rule::Invariants) && found.len() == 1, "{found:?}");
-        // From one state to the next.
+        // A violation in the transition from one state to the next.
         let mut agreement = Agreement::default();
         let mut later = ControlState::clone(&states[1]);
         later.clusters.values_mut().for_each(|c| c.epoch = Epoch(3));

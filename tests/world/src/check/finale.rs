@@ -1,42 +1,42 @@
-//! The end of a run: faults are over, writers have stopped, and every member is asked for all rows.
+//! Convergence check at the end of a run: faults have ended, writers have stopped, and every member
+//! is queried for all rows.
 //!
-//! Owns what "healed" means to a client. Imports the rules.
+//! Defines what recovery means from a client's point of view.
 
 use super::rows::Rows;
 use super::violation::{Micros, Rule, Violation};
 use crate::schedule::Node;
 
-/// What a member said when it was asked last.
+/// A member's response to the final query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Final {
-    /// Who.
     pub node: Node,
-    /// The epoch in which it is open for writes, where it is; or why there was no answer.
+    /// The epoch in which the member accepts writes (if any) and its rows, or the reason why it did
+    /// not respond.
     pub answer: Result<(Option<u64>, Rows), String>,
 }
 
-/// Whether a cluster has healed: one primary is open for writes, every member answers, and all hold
+/// Whether a cluster has recovered: one primary accepts writes, every member responds, and all hold
 /// the same rows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Health {
-    /// It has.
     Healed,
-    /// All is well but for these: members hold different rows.
+    /// The cluster is available, but members hold different rows.
     Differs {
-        /// Who differs from the primary.
+        /// Members that differ from the primary.
         nodes: Vec<Node>,
-        /// Which rows only one of two holds.
+        /// Rows present on only one of the primary and a differing member.
         rows: Rows,
     },
-    /// It has not.
+    /// There is no single primary, or a member does not respond.
     Ill {
-        /// What is wrong, for a person.
+        /// Human-readable problems.
         why: Vec<String>,
     },
 }
 
 impl Health {
-    /// Judges what the members said.
+    /// Evaluates the members' final responses.
     pub fn of(finals: &[Final]) -> Health {
         let mut why = Vec::new();
         let mut open = Vec::new();
@@ -75,7 +75,7 @@ impl Health {
     }
 }
 
-/// Judges the end of a run that has to heal; `kept` are the writes that have to be there.
+/// Checks the end of a run that must recover. `kept` holds the writes that must be present.
 pub fn finale(at: Micros, finals: &[Final], kept: &Rows) -> Vec<Violation> {
     let mut found = Vec::new();
     match Health::of(finals) {
@@ -91,7 +91,7 @@ pub fn finale(at: Micros, finals: &[Final], kept: &Rows) -> Vec<Violation> {
     for last in finals {
         let Ok((_, rows)) = &last.answer else { continue };
         let lost = kept.without(rows);
-        // A standby that is merely behind differs from the primary, which is told above.
+        // A standby that only lags is already reported above as differing from the primary.
         if !lost.is_empty() && found.is_empty() {
             let what = format!("m{} does not have what was acknowledged: {lost}", last.node);
             let violation = Violation::new(Rule::AcknowledgedKept, at, &[last.node], what);

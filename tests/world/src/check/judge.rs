@@ -1,6 +1,5 @@
-//! All checkers behind one door.
-//!
-//! Owns the order in which they are asked, and which of them a plan allows. Imports the checkers.
+//! Facade over all checkers. It calls them in order and applies only those that the plan's
+//! guarantees allow.
 
 use std::sync::Arc;
 
@@ -14,7 +13,7 @@ use super::violation::{Micros, Rule, Violation};
 use super::writers::{Acknowledged, Writers};
 use crate::schedule::{Failovers, Guarantees, Node};
 
-/// Judges one run. Everything is told in the order of true time.
+/// Checks one run. Observations must be reported in order of true time.
 #[derive(Debug, Clone)]
 pub struct Judge {
     guarantees: Guarantees,
@@ -22,13 +21,13 @@ pub struct Judge {
     writers: Writers,
     agreement: Agreement,
     begun: Vec<Micros>,
-    /// Whether nobody was in trouble so far who led the control plane.
+    /// True while the controller targeted by faults has never been the Raft leader.
     calm: bool,
     found: Vec<Violation>,
 }
 
 impl Judge {
-    /// For a run of which this is to be asked.
+    /// Creates a checker for a run with these guarantees.
     pub fn new(guarantees: Guarantees) -> Self {
         let Guarantees { one_open, durable, .. } = guarantees;
         Self {
@@ -42,23 +41,23 @@ impl Judge {
         }
     }
 
-    /// A client has a new connection.
+    /// Records a new client connection.
     pub fn connect(&mut self) -> Session {
         self.promises.connect()
     }
 
-    /// A client's connection has ended.
+    /// Records the end of a client connection.
     pub fn disconnect(&mut self, session: Session) {
         self.promises.disconnect(session);
     }
 
-    /// A client is about to send a write; returns its number.
+    /// Records that a client is about to send a write, and returns the write's ID.
     pub fn begin_write(&mut self, at: Micros, session: Session) -> Value {
         self.begun.push(at);
         self.promises.begin(at, session)
     }
 
-    /// A client knows what it will ever know of a write.
+    /// Records the final outcome of a write, as known to its client.
     pub fn end_write(&mut self, at: Micros, value: Value, outcome: Outcome) {
         self.promises.end(at, value, outcome);
         if let Outcome::Acknowledged { node, epoch } = outcome
@@ -70,35 +69,36 @@ impl Judge {
         }
     }
 
-    /// A client has seen rows.
+    /// Checks the rows that a client read.
     pub fn read(&mut self, read: &Read) {
         self.promises.read(read);
         self.found.extend(self.promises.take());
     }
 
-    /// A server gave up the wait for standbys of this write's commit: told by the server.
+    /// Records a server's report that this write's commit stopped waiting for standbys.
     pub fn wait_cancelled(&mut self, value: Value) {
         self.promises.wait_cancelled(value);
     }
 
-    /// The grant of this epoch gives up what its member does not have: told by the agreed state.
+    /// Records that, according to the committed state, the grant of this epoch accepts the loss of
+    /// writes that its member lacks.
     pub fn gave_up(&mut self, epoch: u64, guards: &[Guard]) {
         self.promises.gave_up(epoch, guards);
     }
 
-    /// These servers would accept a write at this instant, with their epochs: told by the servers.
+    /// Checks the servers that would accept a write at this instant, given with their epochs.
     pub fn look_at_writers(&mut self, at: Micros, writers: &[(Node, u64)]) {
         let violation = self.writers.look(at, writers);
         self.found.extend(violation.filter(|_| self.guarantees.one_open));
     }
 
-    /// A controller has applied everything up to `index`.
+    /// Checks a controller's state after it has applied all entries up to `index`.
     pub fn applied(&mut self, at: Micros, node: Node, index: u64, state: &Arc<ControlState>) {
         let found = self.agreement.applied(at, node, index, state);
         self.found.extend(found.into_iter().filter(|_| self.guarantees.agreed));
     }
 
-    /// An epoch was closed: told by the agreed state.
+    /// Records that the committed state closed an epoch.
     pub fn closed(&mut self, at: Micros, epoch: u64) {
         if let Some(node) = self.guarantees.calm.filter(|_| self.calm) {
             let found = format!(
@@ -108,7 +108,7 @@ impl Judge {
         }
     }
 
-    /// The horizon is reached after `count` failovers.
+    /// Checks the number of failovers at the plan's horizon.
     pub fn failovers(&mut self, at: Micros, count: u64, expected: Failovers) {
         if !(expected.min..=expected.max).contains(&count) {
             let found = format!("{count} failovers happened, expected {expected:?}");
@@ -116,32 +116,32 @@ impl Judge {
         }
     }
 
-    /// The process of a controller has ended.
+    /// Records that a controller's process has exited.
     pub fn controller_ended(&mut self, node: Node) {
         self.agreement.ended(node);
     }
 
-    /// A controller says that it leads a term.
+    /// Checks a controller's claim to lead a term.
     pub fn leads(&mut self, at: Micros, node: Node, term: u64) {
-        // What hits it then hits the leader.
+        // From now on, faults on that controller may affect the leader.
         self.calm &= self.guarantees.calm != Some(node);
         let violation = self.agreement.leads(at, node, term);
         self.found.extend(violation.filter(|_| self.guarantees.agreed));
     }
 
-    /// A process has ended by a defect of its own.
+    /// Records a process panic.
     pub fn panicked(&mut self, at: Micros, node: Node, what: &str) {
         self.found.push(Violation::new(Rule::NoPanic, at, &[node], format!("n{node}: {what}")));
     }
 
-    /// The run has ended, and clients were not served again.
+    /// Records that the run ended without clients being served again.
     pub fn unhealed(&mut self, at: Micros, why: &str) {
         if self.guarantees.heals {
             self.found.push(Violation::new(Rule::Heals, at, &[], why));
         }
     }
 
-    /// The run has ended; this is what all members said at last.
+    /// Checks the members' final responses at the end of the run.
     pub fn end(&mut self, at: Micros, finals: &[Final]) {
         if self.guarantees.heals {
             let kept = match self.guarantees.durable {
@@ -152,17 +152,17 @@ impl Judge {
         }
     }
 
-    /// What was found first. A run may go on, but what comes after may only follow from it.
+    /// Returns the first violation. Later ones may be mere consequences of it.
     pub fn violation(&self) -> Option<&Violation> {
         self.found.first()
     }
 
-    /// How many writes ended how, by now.
+    /// Returns the number of writes per outcome so far.
     pub fn counts(&self) -> Counts {
         self.promises.counts()
     }
 
-    /// The history of the writes, to tell about single ones.
+    /// Returns the write history, for describing individual writes.
     pub fn promises(&self) -> &Promises {
         &self.promises
     }

@@ -1,14 +1,13 @@
-//! What was promised to clients, and whether it is kept.
+//! Checker for the history of client writes and reads: durability, ordering and visibility of rows.
 //!
-//! Owns the history of writes and reads, as clients know it, and the rules about rows. Nothing here
-//! looks into a server: a write is what its client sent and was told, a read is what came back.
-//! What is unknown may be there or not. The rules are checked as reads arrive, so that a run keeps no
-//! reads.
+//! It never inspects a server. A write is what its client sent and was told, and a read is what
+//! came back. A write with an unknown outcome may or may not be present. Rules are checked as reads
+//! arrive, so reads need not be stored.
 //!
-//! Two facts of a server are told beside, since no client can know them: an operator's acceptance of
-//! a loss, and a wait for standbys that was cancelled. PostgreSQL shows the rows of such a commit to
-//! others though no standby may have them (`SyncRepCancelWait` in `syncrep.c`), so nobody may rely on
-//! having read them.
+//! Two facts that no client can know are reported separately: an operator's acceptance of data
+//! loss, and a canceled wait for synchronous standbys. PostgreSQL makes the rows of such a commit
+//! visible although no standby may have them (`SyncRepCancelWait` in `syncrep.c`), so having read
+//! them guarantees nothing.
 
 use std::collections::BTreeMap;
 
@@ -17,25 +16,25 @@ use super::rows::{Rows, Value};
 use super::violation::{Micros, Rule, Violation};
 use crate::schedule::Node;
 
-/// What became of a write, as far as its client knows.
+/// Outcome of a write, as known to its client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// The commit was acknowledged, without any notice.
+    /// The commit was acknowledged without a notice.
     Acknowledged {
-        /// By the server of this node.
+        /// Node of the acknowledging server.
         node: Node,
-        /// In this epoch: the timeline of the server that answered.
+        /// Epoch (timeline ID) of the acknowledging server.
         epoch: u64,
     },
-    /// The server has done it, and says with a notice that no standby may have it.
+    /// The server committed locally, with a notice that the commit might not have been replicated.
     Unconfirmed,
-    /// It was not done, and never will be.
+    /// The write was not committed and never will be.
     Refused,
-    /// It was sent and no clear answer came.
+    /// The write was sent, but no definite response arrived.
     Unknown,
 }
 
-/// A connection of a client, from its opening to its end.
+/// ID of a client connection.
 pub type Session = u64;
 
 #[derive(Debug, Clone)]
@@ -45,73 +44,72 @@ struct Write {
     outcome: Option<Outcome>,
 }
 
-/// What a client saw in one snapshot.
+/// The rows that a client saw in one snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Read {
-    /// On which connection.
     pub session: Session,
-    /// Of which server.
+    /// Node of the queried server.
     pub node: Node,
-    /// Before it was sent.
+    /// Time just before the query was sent.
     pub begun: Micros,
-    /// When the answer had arrived.
+    /// Time when the response arrived.
     pub ended: Micros,
-    /// The epoch in which the server said that it is open for writes, in this transaction; `None`
-    /// where it is a standby, or holds writes back.
+    /// The epoch in which the server reported itself writable in this transaction, or `None` if it
+    /// is a standby or is holding writes.
     pub open: Option<u64>,
-    /// All rows, as ranges in any order: first and last of each.
+    /// All rows, as inclusive ranges in any order.
     pub rows: Vec<(Value, Value)>,
 }
 
-/// What may be asked of reads.
+/// Guarantees against which reads are checked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Asked {
-    /// Whether acknowledged writes are kept at all.
+    /// Whether acknowledged writes must be durable.
     pub durable: bool,
-    /// Whether one server at most is open at an instant. Else one of an old epoch may lack what a newer
-    /// one has acknowledged.
+    /// Whether at most one server is writable at a time. If not, a server of an old epoch may lack
+    /// writes that a newer one acknowledged.
     pub one_open: bool,
 }
 
-/// The history of a run as clients know it, and its judge.
+/// The client-visible history of a run, and its checker.
 #[derive(Debug, Clone)]
 pub struct Promises {
     asked: Asked,
-    /// By value.
+    /// Indexed by write ID.
     writes: Vec<Write>,
     sessions: Session,
-    /// What every session has written, oldest first.
+    /// Writes of each session, oldest first.
     written: BTreeMap<Session, Vec<Value>>,
-    /// What every session has seen last.
+    /// Rows that each session last saw.
     seen_by: BTreeMap<Session, Rows>,
     acknowledged: Required,
     refused: Rows,
-    /// What was read on open primaries.
+    /// Rows read on writable primaries.
     read: Required,
     read_rows: Rows,
-    /// Rows of commits whose wait was cancelled: their having been read promises nothing.
+    /// Rows of commits whose wait for standbys was canceled. Reading them guarantees nothing.
     cancelled: Rows,
-    /// The latest epoch whose grant gave up what its member did not have.
+    /// The latest epoch whose grant accepted data loss.
     gave_up: u64,
     waivers: Vec<(u64, Vec<Guard>)>,
-    /// The latest epoch that acknowledged a write, or was seen open for writes.
+    /// The latest epoch that acknowledged a write or was seen writable.
     newest: u64,
-    /// Writes that were done without a standby's confirmation.
+    /// Writes committed without a standby's acknowledgment.
     unconfirmed: Vec<Value>,
     found: Vec<Violation>,
 }
 
-/// A synchronous configuration that was in force when something was given up.
+/// A synchronous configuration that was in force when data loss was accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Guard {
-    /// The epoch that made it.
+    /// The epoch that created the configuration.
     pub epoch: u64,
-    /// Whether all that was acknowledged under it is proven to be there.
+    /// Whether all writes acknowledged under it are proven to be present.
     pub covered: bool,
 }
 
-/// Whether what was acknowledged in an epoch was given up: it is guarded by the oldest configuration
-/// in force that is not older.
+/// Returns whether the loss of an epoch's acknowledged writes was accepted. They are protected by
+/// the oldest configuration in force that is not older than the epoch.
 fn waived(waivers: &[(u64, Vec<Guard>)], epoch: u64) -> bool {
     waivers.iter().filter(|(by, _)| epoch < *by).any(|(_, guards)| {
         let guard = guards.iter().map(|g| g.epoch).filter(|of| *of >= epoch).min();
@@ -119,19 +117,17 @@ fn waived(waivers: &[(u64, Vec<Guard>)], epoch: u64) -> bool {
     })
 }
 
-/// How many writes ended how.
+/// Number of writes per outcome.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Acknowledged.
     pub acknowledged: u64,
-    /// Refused.
     pub refused: u64,
-    /// Everything else.
+    /// Writes that are neither acknowledged nor refused.
     pub unknown: u64,
 }
 
 impl Promises {
-    /// An empty history.
+    /// Creates an empty history.
     pub fn new(asked: Asked) -> Self {
         Self {
             asked,
@@ -152,18 +148,18 @@ impl Promises {
         }
     }
 
-    /// A new connection.
+    /// Records a new connection.
     pub fn connect(&mut self) -> Session {
         self.sessions += 1;
         self.sessions
     }
 
-    /// A connection has ended.
+    /// Records the end of a connection.
     pub fn disconnect(&mut self, session: Session) {
         self.seen_by.remove(&session);
     }
 
-    /// A write is about to be sent; returns its number.
+    /// Records that a write is about to be sent, and returns its ID.
     pub fn begin(&mut self, at: Micros, session: Session) -> Value {
         let value = self.writes.len() as Value;
         self.writes.push(Write { session, begun: at, outcome: None });
@@ -171,7 +167,7 @@ impl Promises {
         value
     }
 
-    /// The client knows what it will ever know of a write. The first word counts.
+    /// Records the final outcome of a write. Only the first report counts.
     pub fn end(&mut self, at: Micros, value: Value, outcome: Outcome) {
         let Some(write) = self.writes.get_mut(value as usize) else { return };
         if write.outcome.is_some() {
@@ -191,14 +187,15 @@ impl Promises {
         }
     }
 
-    /// A server gave up the wait for standbys of this write's commit.
+    /// Records that this write's commit stopped waiting for standbys.
     pub fn wait_cancelled(&mut self, value: Value) {
         self.cancelled.insert(value);
         self.read.forget(|v| v == value);
     }
 
-    /// The grant of `epoch` gives up what its member does not have: an operator accepted that, or
-    /// allows so much lag. What later epochs acknowledge, and what is read in them, is kept again.
+    /// Records that the grant of `epoch` accepts the loss of writes that its member lacks, because
+    /// an operator accepted it or allows that much lag. Writes acknowledged or read in later epochs
+    /// must be durable again.
     pub fn gave_up(&mut self, epoch: u64, guards: &[Guard]) {
         if epoch <= self.gave_up {
             return;
@@ -217,7 +214,7 @@ impl Promises {
         }
     }
 
-    /// Judges what a client saw.
+    /// Checks the rows that a client read.
     pub fn read(&mut self, read: &Read) {
         let rows = match Rows::of_ranges(read.rows.clone()) {
             Ok(rows) => rows,
@@ -242,12 +239,12 @@ impl Promises {
         self.seen_by.insert(read.session, rows);
     }
 
-    /// What was found since the last call.
+    /// Returns the violations found since the last call.
     pub fn take(&mut self) -> Vec<Violation> {
         std::mem::take(&mut self.found)
     }
 
-    /// How many writes ended how, by now.
+    /// Returns the number of writes per outcome so far.
     pub fn counts(&self) -> Counts {
         let mut counts = Counts::default();
         for write in &self.writes {
@@ -260,12 +257,12 @@ impl Promises {
         counts
     }
 
-    /// Writes that are acknowledged and not given up.
+    /// Returns the acknowledged writes whose loss was not accepted.
     pub fn kept(&self) -> Rows {
         self.acknowledged.all()
     }
 
-    /// What is known of a write, for a person.
+    /// Describes the history of a write for a report.
     pub fn story(&self, value: Value) -> String {
         let Some(write) = self.writes.get(value as usize) else {
             return format!("write {value}: no client has submitted it");
@@ -319,8 +316,8 @@ impl Promises {
         }
     }
 
-    /// A session runs one statement after the other, so their commits are in that order in any log.
-    /// Of acknowledged writes the rules below ask more.
+    /// A session runs its statements sequentially, so their commits are in that order in any WAL.
+    /// Stricter rules below cover acknowledged writes.
     fn session_in_order(&mut self, read: &Read, rows: &Rows) {
         let later_of = |value: &Value| {
             let values = &self.written[&self.writes[*value as usize].session];
@@ -338,7 +335,7 @@ impl Promises {
     }
 
     fn kept_on(&mut self, read: &Read, rows: &Rows) {
-        // With two writers, one of an old epoch may lack what a newer one has.
+        // With two writers, the one in an old epoch may lack writes of a newer one.
         let least = if self.asked.one_open { self.gave_up } else { self.newest };
         let Some(epoch) = read.open.filter(|epoch| *epoch >= least) else { return };
         let lost = self.acknowledged.missing(read.begun, rows);
@@ -360,15 +357,15 @@ impl Promises {
         }
     }
 
-    /// Any log that has a write has all that were acknowledged before that write was begun: whoever
-    /// took it had them.
+    /// Any WAL that contains a write also contains all writes acknowledged before that write
+    /// started, because the server that accepted it had them.
     fn in_order(&mut self, read: &Read, rows: &Rows) {
-        // What an open primary lacks is told already.
+        // Rows missing on a writable primary are already reported.
         if read.open.is_some() || !self.asked.one_open {
             return;
         }
         let Some(last) = rows.last() else { return };
-        // Writes are numbered in the order in which they were begun.
+        // Write IDs are assigned in start order.
         let begun = self.writes.get(last as usize).map_or(0, |w| w.begun);
         let missing = self.acknowledged.missing(begun, rows);
         if !missing.is_empty() {

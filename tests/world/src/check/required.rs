@@ -1,23 +1,23 @@
-//! Rows that have to be there from some time on.
+//! Rows that must be present from a given time on.
 //!
-//! Owns the sums that make asking cheap: a run asks ten thousand times for ten thousand rows.
+//! Prefix sets keep queries cheap: a run makes ten thousand queries about ten thousand rows.
 
 use super::rows::{Rows, Value};
 use super::violation::Micros;
 
-/// A sum is kept after so many rows.
+/// Number of rows between two stored prefix sets.
 const SUM_EVERY: usize = 64;
 
-/// Rows, each with the time from which on it is required. They are added in the order of that time.
+/// Rows, each with the time from which it is required. They must be added in time order.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Required {
     entries: Vec<(Micros, Value)>,
-    /// The set of the first `SUM_EVERY`, of the first two times `SUM_EVERY`, and so on.
+    /// Prefix sets. Each covers `SUM_EVERY` more rows than the previous one.
     sums: Vec<Rows>,
 }
 
 impl Required {
-    /// Requires one from `from` on.
+    /// Requires a row from time `from` on.
     pub(super) fn add(&mut self, from: Micros, value: Value) {
         debug_assert!(self.entries.last().is_none_or(|(last, _)| *last <= from), "out of order");
         self.entries.push((from, value));
@@ -30,7 +30,7 @@ impl Required {
         }
     }
 
-    /// What is required before `at`, and is not in `rows`.
+    /// Returns the rows required before `at` that are not in `rows`.
     pub(super) fn missing(&self, at: Micros, rows: &Rows) -> Rows {
         let count = self.entries.partition_point(|(from, _)| *from < at);
         let summed = count / SUM_EVERY;
@@ -46,7 +46,7 @@ impl Required {
         missing
     }
 
-    /// Requires those no longer.
+    /// Stops requiring the rows that match a predicate.
     pub(super) fn forget(&mut self, mut which: impl FnMut(Value) -> bool) {
         if !self.entries.iter().any(|(_, value)| which(*value)) {
             return;
@@ -60,7 +60,7 @@ impl Required {
         }
     }
 
-    /// All of them.
+    /// Returns all required rows.
     pub(super) fn all(&self) -> Rows {
         self.missing(Micros::MAX, &Rows::default())
     }
@@ -74,7 +74,7 @@ mod tests {
     fn sums_change_nothing() {
         let mut required = Required::default();
         for i in 0..1000 {
-            // Two a microsecond, numbered backwards.
+            // Two rows per microsecond, with descending IDs.
             required.add(i / 2, 5000 - i);
         }
         let rows: Rows = (4300..4900).collect();

@@ -1,24 +1,24 @@
-//! A set of rows, kept as ranges of their numbers.
+//! A set of rows, stored as ranges of row IDs.
 //!
-//! Owns the set. Rows are numbered in the order in which clients begin to write them, and nearly
-//! all of them arrive, so thousands of rows are a few ranges: a checker can compare every state
-//! that any client saw. Imports nothing.
+//! Rows are numbered in the order in which clients start to write them, and nearly all writes
+//! succeed. Thousands of rows therefore form a few ranges, so a checker can compare every state
+//! that any client saw.
 
 use std::collections::BTreeSet;
 use std::fmt;
 
-/// The number of a row; no two writes have the same.
+/// ID of a row, unique per write.
 pub type Value = u64;
 
 /// A set of rows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Rows {
-    /// First and last of each range; in order, with a gap before each.
+    /// Sorted inclusive ranges, with a gap between any two.
     ranges: Vec<(Value, Value)>,
 }
 
 impl Rows {
-    /// Of numbers in any order. An error is a number that is there twice.
+    /// Builds a set from IDs in any order. The error is a duplicate ID.
     pub fn of(values: impl IntoIterator<Item = Value>) -> Result<Self, Value> {
         let mut values: Vec<Value> = values.into_iter().collect();
         values.sort_unstable();
@@ -28,7 +28,7 @@ impl Rows {
         }
     }
 
-    /// Of ranges, first and last of each, in any order. An error is a number that is there twice.
+    /// Builds a set from inclusive ranges in any order. The error is a duplicate ID.
     pub fn of_ranges(mut ranges: Vec<(Value, Value)>) -> Result<Self, Value> {
         ranges.retain(|(first, last)| first <= last);
         ranges.sort_unstable();
@@ -38,7 +38,7 @@ impl Rows {
         }
     }
 
-    /// Its ranges, first and last of each, in order.
+    /// Returns the sorted inclusive ranges.
     pub fn ranges(&self) -> &[(Value, Value)] {
         &self.ranges
     }
@@ -54,33 +54,29 @@ impl Rows {
         rows
     }
 
-    /// How many.
     pub fn len(&self) -> u64 {
         self.ranges.iter().map(|(first, last)| last - first + 1).sum()
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.ranges.is_empty()
     }
 
-    /// Whether this one is in it.
     pub fn contains(&self, value: Value) -> bool {
         let after = self.ranges.partition_point(|(first, _)| *first <= value);
         after > 0 && value <= self.ranges[after - 1].1
     }
 
-    /// All of them, in order.
+    /// Iterates over the IDs in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = Value> + '_ {
         self.ranges.iter().flat_map(|(first, last)| *first..=*last)
     }
 
-    /// The largest.
+    /// Returns the largest ID.
     pub fn last(&self) -> Option<Value> {
         self.ranges.last().map(|range| range.1)
     }
 
-    /// Puts one in.
     pub fn insert(&mut self, value: Value) {
         let after = self.ranges.partition_point(|(first, _)| *first <= value);
         if after > 0 && value <= self.ranges[after - 1].1 {
@@ -99,7 +95,6 @@ impl Rows {
         }
     }
 
-    /// Takes one out.
     pub fn remove(&mut self, value: Value) {
         let after = self.ranges.partition_point(|(first, _)| *first <= value);
         if after == 0 || value > self.ranges[after - 1].1 {
@@ -111,7 +106,7 @@ impl Rows {
         self.ranges.splice(after - 1..after, left.into_iter().chain(right));
     }
 
-    /// Those that are not in `other`.
+    /// Returns the rows that are not in `other`.
     pub fn without(&self, other: &Rows) -> Rows {
         let mut ranges = Vec::new();
         let mut cuts = other.ranges.iter().peekable();
@@ -141,7 +136,6 @@ impl Rows {
         Rows { ranges }
     }
 
-    /// Those that are in either.
     pub fn union(&self, other: &Rows) -> Rows {
         let mut all: Vec<(Value, Value)> =
             self.ranges.iter().chain(&other.ranges).copied().collect();
@@ -165,7 +159,7 @@ impl FromIterator<Value> for Rows {
     }
 }
 
-/// At most so many ranges are written.
+/// Maximum number of ranges displayed.
 const SHOWN: usize = 8;
 
 impl fmt::Display for Rows {

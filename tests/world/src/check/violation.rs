@@ -1,59 +1,56 @@
-//! What was found wrong in a run.
-//!
-//! Owns the rules' names and the words for a person. Imports the sets of rows.
+//! Checked rules, with their names and descriptions, and violations of them.
 
 use std::fmt;
 
 use super::rows::{Rows, Value};
 use crate::schedule::Node;
 
-/// True time since the run began, in microseconds.
+/// True time since the start of the run, in microseconds.
 pub type Micros = u64;
 
-/// A rule that every run has to keep.
+/// A rule that every run must satisfy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rule {
-    /// An acknowledged write is in every later state of whoever is open for writes.
+    /// An acknowledged write is present in every later state of any writable server.
     AcknowledgedKept,
-    /// What was read on an open primary never vanishes.
+    /// A row read on a writable primary never disappears.
     ReadKept,
-    /// A server that shows a write shows all that were acknowledged before that one was begun.
+    /// A server that shows a write shows all writes acknowledged before that one started.
     InOrder,
-    /// A server that shows a write shows all that its session had done before it.
+    /// A server that shows a write shows all earlier commits of the same session.
     SessionInOrder,
-    /// A session never goes back.
+    /// A session never sees fewer rows than before.
     SessionMonotonic,
-    /// What was refused never appears.
+    /// A refused write never appears.
     RefusedAbsent,
     /// Nothing appears that was not submitted.
     NothingInvented,
-    /// No write is there twice.
+    /// No write appears twice.
     Once,
     /// At most one server would acknowledge a write at an instant.
     OneWriter,
-    /// Writes of an epoch are acknowledged by one server alone, and none is begun and acknowledged in
-    /// an epoch once a later one has acknowledged a write.
+    /// Only one server acknowledges the writes of an epoch. Once a later epoch has acknowledged a
+    /// write, no write is started and acknowledged in an earlier one.
     EpochsInOrder,
-    /// Agreed state keeps the invariants of the domain.
+    /// The committed state satisfies the domain's invariants.
     Invariants,
-    /// What is applied at one index is the same on all controllers, and none goes back.
+    /// All controllers apply the same state at each index, and none goes backward.
     Agreement,
     /// A term has one leader.
     OneLeader,
-    /// Once faults have ended, the cluster heals.
+    /// The cluster recovers after faults end.
     Heals,
     /// All members hold the same rows in the end.
     SameInTheEnd,
-    /// Trouble of one controller that does not lead ends no epoch.
+    /// Faults on a single Raft follower end no epoch.
     Calm,
     /// The number of failovers is within the range that the plan states.
     Failovers,
-    /// No process ends by a defect of its own.
+    /// No process panics.
     NoPanic,
 }
 
 impl Rule {
-    /// All rules.
     pub const ALL: &[Rule] = &[
         Rule::AcknowledgedKept,
         Rule::ReadKept,
@@ -75,7 +72,7 @@ impl Rule {
         Rule::NoPanic,
     ];
 
-    /// Its name, for programs.
+    /// Returns the machine-readable name.
     pub fn name(self) -> &'static str {
         match self {
             Rule::AcknowledgedKept => "acknowledged-kept",
@@ -99,12 +96,12 @@ impl Rule {
         }
     }
 
-    /// The rule of a name.
+    /// Looks up a rule by name.
     pub fn named(name: &str) -> Option<Rule> {
         Self::ALL.iter().copied().find(|rule| rule.name() == name)
     }
 
-    /// What it says, for a person.
+    /// Returns the human-readable description.
     pub fn says(self) -> &'static str {
         match self {
             Rule::AcknowledgedKept => {
@@ -143,29 +140,28 @@ impl fmt::Display for Rule {
     }
 }
 
-/// A broken rule.
+/// A violation of a rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// Which.
     pub rule: Rule,
-    /// When it was found.
+    /// Time of detection.
     pub at: Micros,
-    /// Where, where that makes sense.
+    /// The nodes involved, if any.
     pub nodes: Vec<Node>,
-    /// The writes concerned.
+    /// The writes involved.
     pub values: Rows,
-    /// What was found, for a person.
+    /// Human-readable description.
     pub found: String,
 }
 
 impl Violation {
-    /// One that concerns no writes.
+    /// Creates a violation that involves no writes.
     pub fn new(rule: Rule, at: Micros, nodes: &[Node], found: impl Into<String>) -> Self {
         let nodes = nodes.to_vec();
         Self { rule, at, nodes, values: Rows::default(), found: found.into() }
     }
 
-    /// That concerns these writes.
+    /// Sets the writes involved.
     pub fn about(mut self, values: impl IntoIterator<Item = Value>) -> Self {
         self.values = values.into_iter().collect();
         self

@@ -1,8 +1,7 @@
-//! At most one writer.
+//! Split-brain checks: at most one server may acknowledge writes.
 //!
-//! Owns two checkers. One is shown, at every instant that matters, which servers would acknowledge a
-//! write. The other looks at acknowledgements alone, as a client could. Imports nothing but words
-//! for what is found.
+//! One check is given, at every relevant instant, the servers that would acknowledge a write. The
+//! other uses only acknowledgments, as a client could.
 
 use std::collections::BTreeMap;
 
@@ -10,32 +9,33 @@ use super::rows::Value;
 use super::violation::{Micros, Rule, Violation};
 use crate::schedule::Node;
 
-/// Watches who writes.
+/// Checks the single-writer rules.
 #[derive(Debug, Clone, Default)]
 pub struct Writers {
-    /// By epoch: who acknowledged, and the earliest end of an acknowledged write.
+    /// For each epoch: the acknowledging node, and the time and ID of its earliest acknowledged
+    /// write.
     epochs: BTreeMap<u64, (Node, Micros, Value)>,
-    /// Who would acknowledge, as last shown; equal looks are common.
+    /// The writers at the previous check. Consecutive checks are often identical.
     shown: Vec<(Node, u64)>,
 }
 
-/// An acknowledged write, as its client knows it.
+/// An acknowledged write, as known to its client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Acknowledged {
-    /// Which.
     pub value: Value,
-    /// Before it was sent.
+    /// Time just before the write was sent.
     pub begun: Micros,
-    /// When the answer had arrived.
+    /// Time when the response arrived.
     pub ended: Micros,
-    /// Who answered.
+    /// Node of the acknowledging server.
     pub node: Node,
-    /// In which epoch: the timeline of the server that answered.
+    /// Epoch (timeline ID) of the acknowledging server.
     pub epoch: u64,
 }
 
 impl Writers {
-    /// Shows which servers would accept and acknowledge a write at this instant, with their epochs.
+    /// Checks the servers that would accept and acknowledge a write at this instant, given with
+    /// their epochs.
     pub fn look(&mut self, at: Micros, writers: &[(Node, u64)]) -> Option<Violation> {
         if self.shown == writers {
             return None;
@@ -47,7 +47,7 @@ impl Writers {
         Some(Violation::new(Rule::OneWriter, at, &[*a, *b], found))
     }
 
-    /// Takes a write that was acknowledged.
+    /// Checks an acknowledged write.
     pub fn acknowledged(&mut self, write: &Acknowledged) -> Option<Violation> {
         let Acknowledged { value, begun, ended, node, epoch } = *write;
         let first = self.epochs.entry(epoch).or_insert((node, ended, value));
@@ -94,7 +94,7 @@ mod tests {
         assert_eq!(writers.look(3, &[(1, 3)]), None);
         for write in [
             ack(1, 10, 20, 0, 2),
-            // On its way when the next epoch began.
+            // Write 2 is in flight when the next epoch starts.
             ack(3, 30, 90, 1, 3),
             ack(2, 25, 95, 0, 2),
             ack(4, 90, 99, 1, 3),
@@ -108,7 +108,7 @@ mod tests {
         let mut writers = Writers::default();
         let found = writers.look(5, &[(0, 2), (1, 3)]).unwrap();
         assert_eq!((found.rule, found.at, found.nodes), (Rule::OneWriter, 5, vec![0, 1]));
-        // Told once for as long as it lasts.
+        // A violation is reported only once while it lasts.
         assert_eq!(writers.look(6, &[(0, 2), (1, 3)]), None);
     }
 

@@ -1,7 +1,7 @@
-//! Where connections of clients end: on the server's machine.
+//! Server side of client connections.
 //!
-//! Owns the tasks that hand statements over to a server, in the order in which they arrive. They
-//! stand for the machine's sockets: they outlive PostgreSQL, and wait with what nobody reads.
+//! These tasks pass statements to a server in arrival order. They model the machine's sockets: they
+//! outlive PostgreSQL and hold data that is not yet read.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,11 +14,11 @@ use crate::exec::{self, MachineId, ScopeId, SimRuntime};
 use crate::net::{self, Connection, Incoming};
 use crate::schedule::Node;
 
-/// How often a server is asked again that is stopped.
+/// Interval between retries while a server is suspended.
 const AGAIN: Duration = Duration::from_millis(20);
 
-/// Takes connections for the server of this node from now on, in a new scope of its machine. To be
-/// called again after the machine was started again: its sockets are gone with it.
+/// Starts accepting connections for this node's server, in a new scope on its machine. Call it
+/// again after a reboot, which destroys the sockets.
 pub fn attend<S: Servers>(servers: &S, node: Node, machine: MachineId) -> ScopeId {
     let scope = exec::scope(machine, "sockets");
     let mut incoming = net::listen(scope, PORT);
@@ -46,11 +46,11 @@ async fn converse<S: Servers>(servers: S, node: Node, connection: Connection) {
     let talk = std::pin::pin!(talk(&servers, node, session, &connection));
     let ended = std::pin::pin!(servers.ended(node, session));
     futures_util::future::select(talk, ended).await;
-    // Without effect where the server has ended it.
+    // No effect if the server has already ended the session.
     servers.close(node, session);
 }
 
-/// Asks until somebody answers.
+/// Retries an operation until the server responds.
 async fn patiently<T>(mut ask: impl FnMut() -> Result<T, Refused>) -> Result<T, Refused> {
     loop {
         match ask() {
@@ -60,7 +60,7 @@ async fn patiently<T>(mut ask: impl FnMut() -> Result<T, Refused>) -> Result<T, 
     }
 }
 
-/// Serves one session until its client ends it.
+/// Serves one session until its client disconnects.
 async fn talk<S: Servers>(servers: &S, node: Node, session: Backend, connection: &Arc<Connection>) {
     let Ok(role) = patiently(|| servers.role(node, session)).await else { return };
     if connection.send(Answer::Role(role).bytes()).is_err() {
@@ -75,7 +75,7 @@ async fn talk<S: Servers>(servers: &S, node: Node, session: Backend, connection:
                 .await
                 .map(|(role, ranges)| Answer::Rows(role, ranges)),
             Some(Request::Insert(value)) => insert(servers, node, session, value, connection).await,
-            // There is nothing to cancel any more.
+            // The statement has already finished.
             Some(Request::Cancel) => continue,
             Some(Request::Hello { .. }) | None => return,
         };
@@ -90,8 +90,8 @@ async fn talk<S: Servers>(servers: &S, node: Node, session: Backend, connection:
     }
 }
 
-/// Runs an insert. Meanwhile the client may cancel it, or go away: a backend that waits for standbys
-/// sees neither but the first.
+/// Runs an insert. Meanwhile the client may cancel it or disconnect. A backend that waits for
+/// standbys notices only the cancellation.
 async fn insert<S: Servers>(
     servers: &S,
     node: Node,

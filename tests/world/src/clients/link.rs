@@ -1,6 +1,4 @@
-//! One connection, from the client's side.
-//!
-//! Owns how long a client waits, and what it concludes where nothing comes.
+//! Client side of a connection, including its timeouts.
 
 use std::time::Duration;
 
@@ -11,12 +9,12 @@ use super::wire::{Answer, Request, Role};
 use crate::exec::{MachineId, SimRuntime};
 use crate::net::{self, Connection};
 
-/// Why there is no answer.
+/// Reason why no response arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NoAnswer {
-    /// The connection has ended. What was sent may have been done.
+    /// The connection closed. The request may have been executed.
     Ended,
-    /// Nothing came in time. What was sent may have been done, or be done later.
+    /// The wait timed out. The request may have been executed, or may still be.
     InTime,
 }
 
@@ -26,7 +24,8 @@ pub(super) struct Link {
 }
 
 impl Link {
-    /// Connects and opens a session; says what the server is. `patience` is for both.
+    /// Connects, opens a session, and returns the server's role. The timeout applies to each of the
+    /// two steps.
     pub(super) async fn open(
         machine: MachineId,
         rude: bool,
@@ -44,7 +43,7 @@ impl Link {
         }
     }
 
-    /// Sends a request, and waits for its answer.
+    /// Sends a request and waits for its response.
     pub(super) async fn ask(
         &self,
         request: &Request,
@@ -54,7 +53,7 @@ impl Link {
         self.answer(patience).await
     }
 
-    /// Waits on.
+    /// Waits for the next response.
     pub(super) async fn answer(&self, patience: Duration) -> Result<Answer, NoAnswer> {
         match SimRuntime::timeout(patience, self.connection.receive()).await {
             Ok(Ok(bytes)) => Answer::parse(&bytes).ok_or(NoAnswer::Ended),
@@ -63,13 +62,13 @@ impl Link {
         }
     }
 
-    /// Asks the server to cancel what this session does.
+    /// Asks the server to cancel this session's current statement.
     pub(super) fn cancel(&self) {
-        // Where the connection has ended there is nothing to cancel.
+        // If the connection has closed, there is nothing to cancel.
         let _ = self.connection.send(Request::Cancel.bytes());
     }
 
-    /// Whether the server has ended it, as far as is known here.
+    /// Returns whether the connection is known to be closed.
     pub(super) fn is_closed(&self) -> bool {
         self.connection.is_closed()
     }

@@ -1,7 +1,7 @@
-//! Applications that read all rows, again and again.
+//! Clients that repeatedly read all rows.
 //!
-//! Owns how long they keep a connection: some reads in a row, so that a session can be seen to go
-//! back, and then a new one, so that it finds what new sessions find.
+//! A reader uses one connection for several reads, to detect a session that goes backward. It then
+//! reconnects, to see what new sessions see.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,12 +15,12 @@ use crate::check::{Read, Session, Value};
 use crate::exec::{self, MachineId, SimRuntime};
 use crate::schedule::Node;
 
-/// Most reads on one connection.
+/// Maximum number of reads on one connection.
 const READS_MAX: u64 = 8;
-/// A host that does not let one in is asked again after this long.
+/// Timeout of a connection attempt.
 const HOST: Duration = Duration::from_millis(600);
 
-/// Reads for ever.
+/// Reads in an endless loop.
 pub(super) async fn run<N: Notes>(
     shared: Arc<Shared<N>>,
     node: Node,

@@ -1,5 +1,5 @@
-//! Clients against servers that are lists of rows: honest ones satisfy the judge, and each lie is
-//! found.
+//! Tests of the clients against toy servers that are plain lists of rows. Correct servers pass the
+//! checker, and each injected bug is detected.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -14,11 +14,11 @@ use crate::schedule::{Guarantees, Workload};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Lie {
     None,
-    /// Every tenth write is acknowledged and not kept.
+    /// Every tenth write is acknowledged but not stored.
     Forgets,
-    /// What is refused is done.
+    /// A refused write is stored anyway.
     DoesRefused,
-    /// The standby takes writes, too.
+    /// The standby also accepts writes.
     TwoWriters,
     /// The standby applies rows in the wrong order.
     OutOfOrder,
@@ -32,7 +32,7 @@ struct State {
     down: bool,
 }
 
-/// Two servers; the first takes writes, and the second has its rows at once.
+/// Two servers. The first accepts writes, and the second sees its rows immediately.
 #[derive(Clone)]
 struct Toy(Arc<Mutex<State>>, Lie);
 
@@ -138,7 +138,7 @@ fn play(lie: Lie, trouble: bool) -> (Judge, Vec<Final>) {
     let clients = Clients::start(scope, &workload, &servers, book.clone());
     if trouble {
         let state = toy.0.clone();
-        // All sessions end, and for a while nobody is let in.
+        // Terminate all sessions and reject connections for a while.
         exec::at(2_000_000_000, move || {
             let mut state = state.lock().unwrap();
             state.sessions.clear();

@@ -1,23 +1,23 @@
-//! What is said on a connection between a client and a server.
+//! Messages between simulated clients and servers, and their encoding.
 //!
-//! Owns the messages and their bytes. A message is a kind and numbers; it is not PostgreSQL's
-//! protocol, of which nothing here depends on the form.
+//! A message is a type code followed by integers. It is not the PostgreSQL protocol, because
+//! nothing here depends on the wire format.
 
 use crate::check::Value;
 
-/// What a server says of itself.
+/// A server's role as reported in a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Role {
-    /// Whether it is in recovery.
+    /// Whether the server is in recovery.
     pub standby: bool,
     /// Whether transactions of this session are read-only.
     pub read_only: bool,
-    /// Its timeline.
+    /// Timeline ID.
     pub timeline: u64,
 }
 
 impl Role {
-    /// The epoch in which it is open for writes.
+    /// Returns the epoch in which the server accepts writes, if it does.
     pub fn open(self) -> Option<u64> {
         (!self.standby && !self.read_only).then_some(self.timeline)
     }
@@ -34,22 +34,22 @@ pub(super) enum Request {
     Rows,
     /// Inserts a row.
     Insert(Value),
-    /// Cancels what is under way. There is no answer to it.
+    /// Cancels the current statement. It has no response.
     Cancel,
 }
 
-/// A server's answer.
+/// A server's response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Answer {
-    /// To `Hello` and `Role`.
+    /// Response to `Hello` and `Role`.
     Role(Role),
-    /// To `Rows`.
+    /// Response to `Rows`.
     Rows(Role, Vec<(Value, Value)>),
-    /// To `Insert`: acknowledged on this timeline.
+    /// The insert was acknowledged on this timeline.
     Acknowledged(u64),
-    /// To `Insert`: done, with a notice.
+    /// The insert was committed locally, with a notice.
     Unconfirmed,
-    /// To anything: nothing was done, for this reason.
+    /// The request was not executed, for this reason.
     Refused(String),
 }
 

@@ -1,6 +1,4 @@
-//! Applications that write rows.
-//!
-//! Owns how they find a server, and what they make of an answer, or of none.
+//! Clients that write rows: how they find a server and how they interpret a response or a timeout.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,16 +16,16 @@ use crate::schedule::Node;
 /// How a writer connects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// A new connection for every row, to the first of all hosts that takes writes.
+    /// A new connection for every row, to the first host that accepts writes.
     Fresh,
-    /// One connection for as long as it lasts, to the first of all hosts that takes writes.
+    /// One long-lived connection to the first host that accepts writes.
     Held,
-    /// One connection to one host for as long as it lasts, and rows whenever that takes them: it
-    /// shows who would acknowledge a write, whatever clients are steered to.
+    /// One long-lived connection to a fixed host, which writes whenever that host allows it. It
+    /// reveals which servers would acknowledge a write, regardless of client routing.
     Probe {
-        /// Which of the servers.
+        /// Index of the server.
         server: usize,
-        /// Whether it sets its session to be writable.
+        /// Whether the session makes itself writable.
         rude: bool,
     },
 }
@@ -40,10 +38,10 @@ struct Open {
     role: Role,
 }
 
-/// A host is given up after this long: then the next is tried.
+/// Time to wait for one host before trying the next.
 const HOST: Duration = Duration::from_millis(600);
 
-/// Writes until it is told to stop. `turn` tells writers of one kind apart.
+/// Writes until told to stop. The index distinguishes writers of the same kind.
 pub(super) async fn run<N: Notes>(shared: Arc<Shared<N>>, kind: Kind, turn: u64) {
     let every = Duration::from_millis(shared.workload.write_every_ms.max(1));
     let mut rng = exec::stream(&format!("writer/{turn}"));
@@ -59,14 +57,14 @@ pub(super) async fn run<N: Notes>(shared: Arc<Shared<N>>, kind: Kind, turn: u64)
         {
             held = Some(open);
         }
-        // Not in step with the others.
+        // Add jitter so that writers do not run in lockstep.
         let nanos = u64::try_from(every.as_nanos()).unwrap_or(u64::MAX);
         SimRuntime::sleep(Duration::from_nanos(nanos / 2 + rng.below(nanos))).await;
     }
     shared.writing.fetch_sub(1, Ordering::Relaxed);
 }
 
-/// Connects to the host, or to the first of all that takes writes.
+/// Connects to the probe's host, or to the first host that accepts writes.
 async fn find<N: Notes>(shared: &Arc<Shared<N>>, kind: Kind, turn: u64) -> Option<Open> {
     let all = &shared.servers;
     let (begin, count, rude) = match kind {
@@ -85,7 +83,7 @@ async fn find<N: Notes>(shared: &Arc<Shared<N>>, kind: Kind, turn: u64) -> Optio
     None
 }
 
-/// Writes one row, if the server takes any. Returns whether the connection can be used again.
+/// Writes one row if the server is writable. Returns whether the connection can be reused.
 async fn write<N: Notes>(
     shared: &Arc<Shared<N>>,
     kind: Kind,
@@ -104,7 +102,7 @@ async fn write<N: Notes>(
     let Open { link, node, session, .. } = open;
     let value = shared.notes.judge(|judge| judge.begin_write(now(), *session));
     let mut answer = link.ask(&Request::Insert(value), shared.patience()).await;
-    // Some clients cancel what takes too long, and listen once more.
+    // Some clients cancel a slow statement and then wait once more.
     if answer == Err(NoAnswer::InTime) && cancels {
         link.cancel();
         answer = link.answer(HOST).await;

@@ -1,6 +1,6 @@
-//! What code inside a world may ask and do.
+//! Functions for code that runs inside a simulated world.
 //!
-//! Every function panics on a thread that has no world.
+//! Except for the check whether a world exists, they panic on a thread that has no world.
 
 use std::any::Any;
 use std::future::Future;
@@ -15,48 +15,48 @@ use super::sleep::Sleep;
 use super::timers::{Action, Face};
 use super::{MachineId, ScopeId};
 
-/// Whether there is a world on this thread.
+/// Returns whether this thread has a world.
 pub fn is_there() -> bool {
     Core::try_current().is_some()
 }
 
-/// True time.
+/// Returns true time.
 #[track_caller]
 pub fn now() -> Nanos {
     Core::current().now.get()
 }
 
-/// The scope that runs; [`ScopeId::WORLD`] outside of tasks.
+/// Returns the running scope, or [`ScopeId::WORLD`] outside of tasks.
 #[track_caller]
 pub fn current_scope() -> ScopeId {
     Core::current().scope.get()
 }
 
-/// The machine of a scope.
+/// Returns the machine of a scope.
 #[track_caller]
 pub fn machine_of(scope: ScopeId) -> MachineId {
     Core::current().machine_of(scope)
 }
 
-/// Machine and scope, by name.
+/// Returns the names of a scope's machine and of the scope.
 #[track_caller]
 pub fn describe(scope: ScopeId) -> String {
     Core::current().describe(scope)
 }
 
-/// A machine's name.
+/// Returns a machine's name.
 #[track_caller]
 pub fn name_of(machine: MachineId) -> String {
     Core::current().name_of(machine)
 }
 
-/// Whether nobody has killed a scope.
+/// Returns whether a scope has not been killed.
 #[track_caller]
 pub fn is_alive(scope: ScopeId) -> bool {
     Core::current().scopes.borrow()[scope.index()].alive
 }
 
-/// Whether a scope runs: it is alive, not stopped, and its machine is not suspended.
+/// Returns whether a scope is alive, is not paused, and is on a machine that is not suspended.
 #[track_caller]
 pub fn is_running(scope: ScopeId) -> bool {
     let core = Core::current();
@@ -64,13 +64,13 @@ pub fn is_running(scope: ScopeId) -> bool {
     scopes[scope.index()].alive && !scopes[scope.index()].held
 }
 
-/// A new scope on a machine.
+/// Creates a scope on a machine.
 #[track_caller]
 pub fn scope(machine: MachineId, name: &str) -> ScopeId {
     Core::current().add_scope(machine, name)
 }
 
-/// Starts a task in a scope; in one that was killed it is dropped at once.
+/// Spawns a task in a scope. If the scope was killed, the task is dropped immediately.
 #[track_caller]
 pub fn spawn_on<F>(scope: ScopeId, future: F) -> JoinHandle<F::Output>
 where
@@ -85,28 +85,28 @@ where
     handle
 }
 
-/// Drops all tasks of a scope, for ever. A task may kill its own scope: it is dropped at its next
-/// wait.
+/// Permanently drops all tasks of a scope. A task that kills its own scope is dropped at its next
+/// await point.
 #[track_caller]
 pub fn kill(scope: ScopeId) {
     Core::current().kill(scope);
 }
 
-/// Has `exit` called after a scope was killed, as its code, which can start nothing any more; at
-/// once if it is dead already. What somebody keeps on behalf of a process (a port, a lock on a
-/// disk) is taken back so.
+/// Registers `exit` to run after a scope is killed, or immediately if it is already dead. It runs
+/// in the context of that scope, which can no longer start anything. Use it to release resources
+/// held for a process, such as a port or a disk lock.
 #[track_caller]
 pub fn on_exit(scope: ScopeId, exit: impl FnOnce() + 'static) {
     Core::current().on_exit(scope, Box::new(exit));
 }
 
-/// Stops a scope: its timers fire, and nothing of it runs.
+/// Pauses a scope. Its timers still fire, but none of its tasks run.
 #[track_caller]
 pub fn pause(scope: ScopeId) {
     Core::current().set_paused(scope, true);
 }
 
-/// Lets a scope run again.
+/// Resumes a paused scope.
 #[track_caller]
 pub fn resume(scope: ScopeId) {
     Core::current().set_paused(scope, false);
@@ -118,8 +118,9 @@ pub fn sleep(duration: Duration) -> Sleep {
     Sleep::until(MachineId::WORLD, now().saturating_add(nanos(duration)))
 }
 
-/// Does something at a true time, as the world's code; where that time is over, at once, but not
-/// before this returns. What is due at one time is done in the order of asking.
+/// Schedules a callback in the world's scope at a true time. If that time has passed, it runs as
+/// soon as possible, but not before this function returns. Callbacks due at the same time run in
+/// scheduling order.
 #[track_caller]
 pub fn at(when: Nanos, act: impl FnOnce() + 'static) {
     let core = Core::current();
@@ -127,27 +128,26 @@ pub fn at(when: Nanos, act: impl FnOnce() + 'static) {
     core.set_timer(MachineId::WORLD, Face::Boot, when, Action::Call(Box::new(act)));
 }
 
-/// Draws from the stream of a machine.
+/// Runs a closure with a machine's random number stream.
 #[track_caller]
 pub fn with_rng<R>(machine: MachineId, draw: impl FnOnce(&mut Stream) -> R) -> R {
     draw(&mut Core::current().machines.borrow_mut()[machine.index()].rng)
 }
 
-/// A stream of its own, told from others by its name. Who asks for one name twice gets the same
-/// numbers twice.
+/// Creates an independent random number stream. The same name always yields the same numbers.
 #[track_caller]
 pub fn stream(name: &str) -> Stream {
     Stream::new(Core::current().seed, name)
 }
 
-/// The world's one value of a type, made when it is first asked for. It lives as long as the world:
-/// the state of what is simulated belongs there.
+/// Returns the world's singleton of a type, creating it on first use. It lives as long as the
+/// world, so simulated state belongs here.
 #[track_caller]
 pub fn local<T: Any>(new: impl FnOnce() -> T) -> Rc<T> {
     Core::current().local(new)
 }
 
-/// Writes a line into the trace: its hash tells whether two runs are one.
+/// Appends a line to the trace, whose hash shows whether two runs are identical.
 #[track_caller]
 pub fn trace(text: &str) {
     let core = Core::current();
@@ -169,63 +169,63 @@ pub fn boot_time(machine: MachineId) -> u64 {
     with_clocks(machine, Clocks::boot)
 }
 
-/// CLOCK_MONOTONIC of a machine, in nanoseconds: without the time that it was suspended.
+/// CLOCK_MONOTONIC of a machine, in nanoseconds. It excludes time spent suspended.
 #[track_caller]
 pub fn monotonic(machine: MachineId) -> u64 {
     with_clocks(machine, Clocks::monotonic)
 }
 
-/// The first true time at which CLOCK_BOOTTIME of a machine reaches a value, as things are now.
+/// Returns the earliest true time at which a machine's CLOCK_BOOTTIME reaches a value, assuming no
+/// further clock changes.
 #[track_caller]
 pub fn truth_of_boot(machine: MachineId, boot: u64) -> Nanos {
     with_clocks(machine, |clocks, now| clocks.truth_of_boot(boot).max(now))
 }
 
-/// How often a machine was booted.
+/// Returns the number of times a machine has booted.
 #[track_caller]
 pub fn boots(machine: MachineId) -> u64 {
     with_clocks(machine, |clocks, _| clocks.boots())
 }
 
-/// From now on the clocks of a machine run faster than the truth by this many parts per million.
+/// Makes a machine's clocks run faster than true time by this many parts per million.
 #[track_caller]
 pub fn set_rate(machine: MachineId, ppm: i64) {
     Core::current().change_clocks(machine, |clocks, now| clocks.set_rate(now, ppm));
 }
 
-/// CLOCK_BOOTTIME of a machine goes forward at once: what a very short suspend looks like.
+/// Advances a machine's CLOCK_BOOTTIME instantly, like a very short suspend.
 #[track_caller]
 pub fn jump_boot(machine: MachineId, by: Duration) {
     Core::current().change_clocks(machine, |clocks, now| clocks.jump(now, nanos(by)));
 }
 
-/// The wall clock of a machine is set forward, or back.
+/// Steps a machine's wall clock forward or backward.
 #[track_caller]
 pub fn step_wall(machine: MachineId, by_ms: i64) {
     Core::current().change_clocks(machine, |clocks, _| clocks.step_wall(by_ms));
 }
 
-/// Suspends a machine, or wakes it: meanwhile nothing runs on it, CLOCK_BOOTTIME goes on, and
-/// CLOCK_MONOTONIC does not.
+/// Suspends or resumes a machine. While it is suspended, nothing runs on it, and CLOCK_BOOTTIME
+/// advances but CLOCK_MONOTONIC does not.
 #[track_caller]
 pub fn suspend(machine: MachineId, is: bool) {
     Core::current().set_suspended(machine, is);
 }
 
-/// Whether a machine is suspended.
 #[track_caller]
 pub fn is_suspended(machine: MachineId) -> bool {
     Core::current().is_suspended(machine)
 }
 
-/// Whether the scopes of a machine are being killed because it crashes: what is told by code that
-/// runs now does not get out.
+/// Returns whether a machine's scopes are being killed by a crash. Messages sent by code that runs
+/// now do not leave the machine.
 #[track_caller]
 pub fn is_crashing(machine: MachineId) -> bool {
     Core::current().is_crashing(machine)
 }
 
-/// Kills all scopes of a machine, and begins its boot time anew.
+/// Kills all scopes of a machine and restarts its boot time.
 #[track_caller]
 pub fn crash(machine: MachineId) {
     Core::current().crash(machine);

@@ -1,5 +1,5 @@
-//! Channels and the lock of the simulated runtime: tokio's, which run on any executor and are first
-//! come, first served.
+//! Channels and mutex of the simulated runtime. They wrap tokio's, which work on any executor and
+//! serve waiters in FIFO order.
 
 use std::future::Future;
 
@@ -9,15 +9,14 @@ use openraft_rt::{
 };
 use tokio::sync::{mpsc, oneshot};
 
-/// Bounded channels of many senders.
+/// Bounded multi-producer channels.
 #[derive(Debug)]
 pub struct SimMpsc;
 
-/// Sends, and waits where the channel is full.
+/// Sender that waits while the channel is full.
 #[derive(Debug)]
 pub struct SimMpscSender<T>(mpsc::Sender<T>);
 
-/// Receives.
 #[derive(Debug)]
 pub struct SimMpscReceiver<T>(mpsc::Receiver<T>);
 
@@ -77,11 +76,10 @@ impl<T: OptionalSend> MpscWeakSender<SimMpsc, T> for SimMpscWeakSender<T> {
     }
 }
 
-/// Channels for one value.
+/// Single-value channels.
 #[derive(Debug)]
 pub struct SimOneshot;
 
-/// Sends the value.
 #[derive(Debug)]
 pub struct SimOneshotSender<T>(oneshot::Sender<T>);
 
@@ -102,7 +100,7 @@ impl<T: OptionalSend> OneshotSender<T> for SimOneshotSender<T> {
     }
 }
 
-/// A lock to be held across waits.
+/// A mutex that can be held across await points.
 #[derive(Debug)]
 pub struct SimMutex<T>(tokio::sync::Mutex<T>);
 

@@ -1,46 +1,45 @@
-//! The clocks of a simulated machine: arithmetic only.
+//! Clock arithmetic of a simulated machine.
 //!
-//! Owns the map from true time to a machine's CLOCK_BOOTTIME, CLOCK_MONOTONIC and wall clock, and
-//! back from the first two. All times are nanoseconds.
+//! Maps true time to the machine's CLOCK_BOOTTIME, CLOCK_MONOTONIC and wall clock, and maps the
+//! first two back to true time. Times are in nanoseconds.
 
 use std::time::Duration;
 
-/// Nanoseconds of true time since the run began.
+/// Nanoseconds of true time since the start of the run.
 pub type Nanos = u64;
 
-/// A million, which rates (in parts per million) and the split of products below speak of.
+/// Base of rates in parts per million, also used to split products to avoid overflow.
 const MILLION: u64 = 1_000_000;
 
-/// The wall-clock time at which every run begins, in milliseconds since 1970: a fixed day.
+/// Fixed wall-clock time at which every run starts, in milliseconds since 1970.
 const EPOCH_MS: i64 = 1_800_000_000_000;
 
-/// CLOCK_BOOTTIME when the first process of a machine that was just booted runs: a kernel needs a
-/// moment.
+/// CLOCK_BOOTTIME at which the first process runs after a boot, allowing for kernel startup.
 const KERNEL_STARTS: u64 = 2_000_000_000;
 
-/// `d` in nanoseconds; the end of time where it does not fit.
+/// Converts a duration to nanoseconds, saturating at the maximum.
 pub(crate) fn nanos(d: Duration) -> Nanos {
     u64::try_from(d.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// The clocks of one machine, linear since the last time something changed them.
+/// The clocks of one machine. They are linear since their last change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Clocks {
-    /// The true time at which `boot` and `mono` were shown.
+    /// The true time at which `boot` and `mono` were sampled.
     at: Nanos,
     boot: u64,
     mono: u64,
-    /// How much faster than true time both go, in parts per million.
+    /// Rate offset of both clocks from true time, in parts per million.
     ppm: i64,
-    /// CLOCK_MONOTONIC stands still, CLOCK_BOOTTIME goes on.
+    /// While set, CLOCK_MONOTONIC stops and CLOCK_BOOTTIME continues.
     suspended: bool,
-    /// How far its wall clock is from the truth.
+    /// Offset of the wall clock from true time.
     wall_offset_ms: i64,
     boots: u64,
 }
 
 impl Clocks {
-    /// A machine that was booted `uptime` before true time `now`.
+    /// Creates the clocks of a machine that booted `uptime` before true time `now`.
     pub(crate) fn new(now: Nanos, uptime: u64) -> Self {
         let (boot, mono) = (uptime, uptime);
         Self { at: now, boot, mono, ppm: 0, suspended: false, wall_offset_ms: 0, boots: 1 }
@@ -50,23 +49,24 @@ impl Clocks {
         scale(now.saturating_sub(self.at), self.ppm)
     }
 
-    /// CLOCK_BOOTTIME at a true time that is not before the last change.
+    /// Returns CLOCK_BOOTTIME at a true time, which must not precede the last change.
     pub(crate) fn boot(&self, now: Nanos) -> u64 {
         self.boot.saturating_add(self.passed(now))
     }
 
-    /// CLOCK_MONOTONIC: boot time without what the machine was suspended.
+    /// Returns CLOCK_MONOTONIC: boot time excluding time spent suspended.
     pub(crate) fn monotonic(&self, now: Nanos) -> u64 {
         if self.suspended { self.mono } else { self.mono.saturating_add(self.passed(now)) }
     }
 
-    /// The first true time at which CLOCK_BOOTTIME is `boot` or later, as things are now.
+    /// Returns the earliest true time at which CLOCK_BOOTTIME reaches `boot`, assuming no further
+    /// changes.
     pub(crate) fn truth_of_boot(&self, boot: u64) -> Nanos {
         self.at.saturating_add(unscale(boot.saturating_sub(self.boot), self.ppm))
     }
 
-    /// The first true time at which CLOCK_MONOTONIC is `mono` or later, as things are now: the end
-    /// of time while the machine is suspended.
+    /// Returns the earliest true time at which CLOCK_MONOTONIC reaches `mono`, assuming no further
+    /// changes. Returns the maximum time while the machine is suspended.
     pub(crate) fn truth_of_monotonic(&self, mono: u64) -> Nanos {
         let left = mono.saturating_sub(self.mono);
         if self.suspended && left > 0 {
@@ -75,7 +75,8 @@ impl Clocks {
         self.at.saturating_add(unscale(left, self.ppm))
     }
 
-    /// The wall clock in milliseconds since 1970. Something keeps it right but for its steps.
+    /// Returns the wall clock in milliseconds since 1970. It does not drift, as if synchronized,
+    /// and deviates only by explicit steps.
     pub(crate) fn wall_ms(&self, now: Nanos) -> u64 {
         let truth = i64::try_from(now / MILLION).unwrap_or(i64::MAX);
         u64::try_from(EPOCH_MS.saturating_add(truth).saturating_add(self.wall_offset_ms))
@@ -86,37 +87,37 @@ impl Clocks {
         (self.boot, self.mono, self.at) = (self.boot(now), self.monotonic(now), now);
     }
 
-    /// From now on it runs at this rate.
+    /// Sets the clock rate from now on.
     pub(crate) fn set_rate(&mut self, now: Nanos, ppm: i64) {
         assert!(ppm > -(MILLION as i64), "a clock has to go: {ppm} ppm");
         self.rebase(now);
         self.ppm = ppm;
     }
 
-    /// Boot time goes forward at once, as after a suspend.
+    /// Advances boot time instantly, as after a suspend.
     pub(crate) fn jump(&mut self, now: Nanos, by: u64) {
         self.rebase(now);
         self.boot = self.boot.saturating_add(by);
     }
 
-    /// The machine is suspended, or wakes.
+    /// Suspends or resumes the machine.
     pub(crate) fn suspend(&mut self, now: Nanos, is: bool) {
         self.rebase(now);
         self.suspended = is;
     }
 
-    /// The wall clock is set.
+    /// Steps the wall clock.
     pub(crate) fn step_wall(&mut self, by_ms: i64) {
         self.wall_offset_ms = self.wall_offset_ms.saturating_add(by_ms);
     }
 
-    /// The machine is booted: its boot time begins anew. The crystal is the one of before.
+    /// Restarts boot time. The clock rate is preserved.
     pub(crate) fn reboot(&mut self, now: Nanos) {
         let (ppm, wall_offset_ms, boots) = (self.ppm, self.wall_offset_ms, self.boots + 1);
         *self = Self { ppm, wall_offset_ms, boots, ..Self::new(now, KERNEL_STARTS) };
     }
 
-    /// How often it was booted.
+    /// Returns the number of boots.
     pub(crate) fn boots(&self) -> u64 {
         self.boots
     }
@@ -167,7 +168,7 @@ mod tests {
         clocks.set_rate(10_000_000, 100_000);
         assert_eq!(clocks.boot(10_000_000), 15_000_000);
         assert_eq!(clocks.boot(20_000_000), 26_000_000);
-        // What has passed is never taken back.
+        // A value already reached maps to the time of the last change, never earlier.
         assert_eq!(clocks.truth_of_boot(1), 10_000_000);
     }
 

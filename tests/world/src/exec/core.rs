@@ -1,7 +1,7 @@
-//! The state of a world, and its loop.
+//! State and event loop of a world.
 //!
-//! Owns [`Core`], which world it is that a thread is in, and the order of events. No code of
-//! somebody else (a future's poll or drop, a call, a hook) runs while any cell is borrowed.
+//! Tracks which world a thread is in and decides the order of events. No external code (a future's
+//! poll or drop, a callback or a hook) runs while any cell is borrowed.
 
 use std::any::{Any, TypeId};
 use std::cell::{Cell, RefCell};
@@ -19,20 +19,20 @@ use super::trace::Trace;
 use super::{MachineId, ScopeId};
 
 thread_local! {
-    /// The world that this thread is in.
+    /// This thread's current world.
     static CURRENT: RefCell<Option<Rc<Core>>> = const { RefCell::new(None) };
-    /// All worlds of this thread, for wakers that are woken from another of them.
+    /// All worlds of this thread, for wakers that are invoked from a different world.
     static WORLDS: RefCell<Vec<Weak<Core>>> = const { RefCell::new(Vec::new()) };
     static LAST_SERIAL: Cell<u16> = const { Cell::new(0) };
 }
 
-/// Everything of a world.
+/// All state of a world.
 pub(crate) struct Core {
     pub(super) serial: u16,
     pub(super) seed: u64,
     pub(super) options: Options,
     pub(super) now: Cell<Nanos>,
-    /// The scope whose code runs.
+    /// The scope that is currently running.
     pub(super) scope: Cell<ScopeId>,
     pub(super) tasks: RefCell<Tasks>,
     pub(super) timers: RefCell<Timers>,
@@ -41,26 +41,27 @@ pub(crate) struct Core {
     pub(super) trace: RefCell<Trace>,
     pub(super) polls: Cell<u64>,
     pub(super) panics: RefCell<Vec<Panicked>>,
-    /// What the panic said for which a future is dropped now.
+    /// Message of the panic that is causing the current drop of a future.
     panicked: RefCell<Option<String>>,
-    /// Polls at this instant.
+    /// Number of polls at the current instant.
     here: Cell<u64>,
     delays: RefCell<Stream>,
     locals: RefCell<Vec<(TypeId, Rc<dyn Any>)>>,
 }
 
-/// Wakes a task of a world of this thread. Elsewhere, and for the dead, it does nothing.
+/// Wakes a task in one of this thread's worlds. Does nothing on another thread or for a finished
+/// task.
 pub(crate) fn wake(world: u16, id: TaskId) {
     if let Some(core) = find(world) {
         core.tasks.borrow_mut().wake(id);
     }
 }
 
-/// The world of this thread with this number, if it still is.
+/// Returns this thread's world with this serial number, if it still exists.
 pub(crate) fn find(world: u16) -> Option<Rc<Core>> {
     let current = Core::try_current().filter(|core| core.serial == world);
     current.or_else(|| {
-        // A thread that ends has no worlds any more.
+        // A thread that is exiting has no worlds.
         let all = WORLDS.try_with(|worlds| {
             let worlds = worlds.borrow();
             worlds.iter().filter_map(Weak::upgrade).find(|core| core.serial == world)
@@ -69,12 +70,12 @@ pub(crate) fn find(world: u16) -> Option<Rc<Core>> {
     })
 }
 
-/// Puts the thread into a world, or into none, and returns the one it was in.
+/// Sets the thread's current world and returns the previous one.
 pub(super) fn enter(core: Option<Rc<Core>>) -> Option<Rc<Core>> {
     CURRENT.with(|current| current.replace(core))
 }
 
-/// The thread is in a world until this is dropped, and then in the one it was in before.
+/// Guard that restores the thread's previous world when dropped.
 pub(super) struct Entered(Option<Rc<Core>>);
 
 impl Drop for Entered {
@@ -83,30 +84,30 @@ impl Drop for Entered {
     }
 }
 
-/// How a future that is no task is polled.
+/// Poll function of a future that is not stored as a task.
 type PollIt<'a> = dyn FnMut(&mut Context<'_>) -> Poll<()> + 'a;
 
-/// What a run is bound by, and who looks on.
+/// Limits and hooks of one run of the event loop.
 #[derive(Default)]
 pub(super) struct Run<'a> {
-    /// True time at which it ends.
+    /// True time at which the run stops.
     pub(super) until: Nanos,
-    /// The future of `block_on`: its task, and how it is polled.
+    /// Task ID and poll function of the `block_on` future.
     pub(super) outside: Option<(TaskId, &'a mut PollIt<'a>)>,
-    /// After each poll; false ends the run.
+    /// Called after each poll. Returning false stops the run.
     pub(super) on_step: Option<&'a mut dyn FnMut() -> bool>,
 }
 
-/// Why a run ended.
+/// Reason why the event loop stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum End {
-    /// The time came.
+    /// The time limit was reached.
     Reached,
-    /// Nothing can happen any more.
+    /// No tasks or timers can make progress.
     Idle,
-    /// The future of `block_on` is done.
+    /// The `block_on` future completed.
     Done,
-    /// A hook said so.
+    /// The step hook stopped the run.
     Stopped,
 }
 
@@ -152,7 +153,7 @@ impl Core {
         })
     }
 
-    /// Puts the thread into this world for a while.
+    /// Makes this the thread's current world until the guard is dropped.
     pub(super) fn enter(self: &Rc<Self>) -> Entered {
         Entered(enter(Some(self.clone())))
     }
@@ -164,7 +165,7 @@ impl Core {
         self.timers.borrow_mut().set(machine, face, at, clocks, act)
     }
 
-    /// Takes a timer away.
+    /// Cancels a timer.
     pub(super) fn clear_timer(&self, machine: MachineId, face: Face, key: Key) {
         let cleared = {
             let machines = self.machines.borrow();
@@ -178,7 +179,7 @@ impl Core {
         task::waker(self.serial, id)
     }
 
-    /// The world's one value of a type.
+    /// Returns the world's singleton of a type.
     pub(super) fn local<T: Any>(&self, new: impl FnOnce() -> T) -> Rc<T> {
         let key = TypeId::of::<T>();
         let found = {
@@ -193,7 +194,7 @@ impl Core {
         value.downcast().unwrap_or_else(|_| unreachable!("values are kept by their type"))
     }
 
-    /// Runs `f` as code of a scope.
+    /// Runs `f` in the context of a scope.
     fn as_scope<T>(&self, scope: ScopeId, f: impl FnOnce() -> T) -> T {
         let before = self.scope.replace(scope);
         let value = f();
@@ -201,12 +202,12 @@ impl Core {
         value
     }
 
-    /// Runs `f` as the world's own code.
+    /// Runs `f` in the world's own scope.
     pub(super) fn as_world<T>(&self, f: impl FnOnce() -> T) -> T {
         self.as_scope(ScopeId::WORLD, || panics::uncaught(f))
     }
 
-    /// Adds a task; where the scope is dead its future is dropped.
+    /// Adds a task. If the scope is dead, the future is dropped.
     pub(super) fn add_task(&self, scope: ScopeId, future: BoxedTask) -> Option<TaskId> {
         let alive = self.scopes.borrow()[scope.index()].alive;
         if !alive {
@@ -216,7 +217,7 @@ impl Core {
         Some(self.tasks.borrow_mut().add(scope, Some(future)))
     }
 
-    /// Ends one task.
+    /// Aborts one task.
     pub(super) fn abort(&self, id: TaskId) {
         let removed = {
             let mut tasks = self.tasks.borrow_mut();
@@ -227,21 +228,22 @@ impl Core {
         }
     }
 
-    /// Drops a future as its scope's code, because of a panic or not.
+    /// Drops a future in the context of its scope. `panicked` is the panic that caused the drop, if
+    /// any.
     pub(super) fn drop_future(&self, scope: ScopeId, future: BoxedTask, panicked: Option<&str>) {
         let before = self.panicked.replace(panicked.map(str::to_owned));
         self.run_last(scope, move || drop(future));
         self.panicked.replace(before);
     }
 
-    /// Runs what nobody waits for as code of a scope. A panic is noted.
+    /// Runs cleanup code in the context of a scope, and records any panic.
     pub(super) fn run_last(&self, scope: ScopeId, last: impl FnOnce()) {
         if let Err(caught) = self.as_scope(scope, || panics::catch(last)) {
             self.note_panic(scope, caught);
         }
     }
 
-    /// What the panic said for which a future is dropped now.
+    /// Returns the message of the panic that is causing the current drop of a future.
     pub(super) fn dropping_panicked(&self) -> Option<String> {
         self.panicked.borrow().clone()
     }
@@ -268,7 +270,7 @@ impl Core {
         }
     }
 
-    /// Whether a task that was picked is put off, as a busy machine does.
+    /// Randomly defers a picked task, as a busy machine would. Returns whether it did.
     fn put_off(&self, id: TaskId) -> bool {
         let (stall, give_way) = (self.options.stall_one_in, self.options.yield_one_in);
         if stall == 0 && give_way == 0 {
@@ -288,7 +290,7 @@ impl Core {
         false
     }
 
-    /// Polls one task. False where none can run.
+    /// Polls one task. Returns false if none is runnable.
     fn step(&self, run: &mut Run<'_>) -> bool {
         let (id, scope) = loop {
             let Some((id, scope)) = self.tasks.borrow_mut().pick() else { return false };
@@ -306,7 +308,7 @@ impl Core {
         let waker = self.waker(id);
         let mut cx = Context::from_waker(&waker);
         let Some(mut future) = future else {
-            // Only the future of `block_on` is kept elsewhere. Its panics are its caller's.
+            // Only the `block_on` future is stored elsewhere. Its panics propagate to its caller.
             if let Some((outside, poll)) = &mut run.outside
                 && *outside == id
                 && self.as_world(|| poll(&mut cx)).is_ready()
@@ -338,17 +340,18 @@ impl Core {
         true
     }
 
-    /// A daemon ends at a panic. The world's own code goes on without the task.
+    /// Kills a scope after a panic, as a daemon aborts. The world's own scope continues without the
+    /// task.
     fn end_daemon(&self, scope: ScopeId) {
         if scope != ScopeId::WORLD {
             self.kill(scope);
         }
     }
 
-    /// Kills who can run at one instant without end.
+    /// Kills a scope that keeps running at one instant without ever waiting.
     fn break_loop(&self) {
         self.here.set(0);
-        // Who can run now, in the order of being drawn.
+        // Collect the runnable tasks in pick order.
         let mut seen: Vec<(TaskId, ScopeId)> = Vec::new();
         while let Some(picked) = self.tasks.borrow_mut().pick() {
             seen.push(picked);
@@ -364,7 +367,7 @@ impl Core {
         self.end_daemon(scope);
     }
 
-    /// Runs until the time comes, or something ends the run before.
+    /// Runs the event loop until the time limit or another stop condition.
     pub(super) fn run(self: &Rc<Self>, mut run: Run<'_>) -> End {
         let _entered = self.enter();
         let _armed = super::tripwire::arm();
@@ -391,7 +394,7 @@ impl Core {
             }
             let next = self.timers.borrow().earliest();
             if self.tasks.borrow().runnable() > 0 || next <= self.now.get() {
-                // Time goes on only once nothing is left to do at this instant.
+                // Time advances only when nothing is left to do at this instant.
                 continue;
             }
             if next > run.until {
@@ -412,13 +415,13 @@ impl Core {
         }
     }
 
-    /// Drops everything, while its code still finds the world.
+    /// Drops all tasks and state while their destructors can still access the world.
     pub(super) fn clear(&self) {
         let mut ended = 0;
-        // What ends may begin something else.
+        // A destructor may create new scopes.
         while ended < self.scopes.borrow().len() {
             let scopes = self.scopes.borrow().len();
-            // The world's own tasks last: they look after the others.
+            // Kill the world's own tasks last, because they manage the others.
             for scope in (0..scopes).rev() {
                 self.kill(ScopeId(scope as u32));
             }

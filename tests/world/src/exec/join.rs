@@ -1,4 +1,4 @@
-//! The outcome of a task, for those who wait for it.
+//! Join handles, which deliver a task's result.
 
 use std::fmt;
 use std::future::Future;
@@ -11,13 +11,13 @@ use pin_project_lite::pin_project;
 use super::core::Core;
 use super::task::TaskId;
 
-/// Why a task has no outcome.
+/// Reason why a task has no result.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum JoinError {
-    /// It panicked, and its scope was killed.
+    /// The task panicked, and its scope was killed.
     #[error("the task panicked: {0}")]
     Panicked(String),
-    /// Its scope was killed, or it was aborted.
+    /// The task was aborted, or its scope was killed.
     #[error("the task was killed")]
     Killed,
 }
@@ -31,12 +31,12 @@ fn lock<T>(shared: &Mutex<Shared<T>>) -> MutexGuard<'_, Shared<T>> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Waits for the outcome of a task. Dropping it lets the task go on.
+/// Future for a task's result. Dropping it detaches the task.
 ///
-/// Polled after it was ready it waits for ever.
+/// If polled again after completion, it stays pending forever.
 pub struct JoinHandle<T> {
     shared: Arc<Mutex<Shared<T>>>,
-    /// Absent where the task never began.
+    /// `None` if the task never started.
     task: Option<(u16, TaskId)>,
 }
 
@@ -45,8 +45,8 @@ impl<T> JoinHandle<T> {
         self.task = Some((world, task));
     }
 
-    /// Drops the task's future, unless it has ended; the outcome is then [`JoinError::Killed`]. A
-    /// task that aborts itself is dropped at its next wait.
+    /// Drops the task's future unless it has finished. The result is then [`JoinError::Killed`]. A
+    /// task that aborts itself is dropped at its next await point.
     pub fn abort(&self) {
         if let Some((world, task)) = self.task
             && let Some(core) = super::core::find(world)
@@ -75,7 +75,7 @@ impl<T> Future for JoinHandle<T> {
     }
 }
 
-/// Tells the outcome when it comes, or that it will not come when this is dropped before.
+/// Delivers the task's result, or an error if it is dropped first.
 struct Teller<T>(Option<Arc<Mutex<Shared<T>>>>);
 
 impl<T> Teller<T> {
@@ -102,11 +102,12 @@ impl<T> Drop for Teller<T> {
 }
 
 pin_project! {
-    /// A future whose end somebody may wait for.
+    /// A future that reports its result to a join handle.
     struct Joined<F: Future> {
         #[pin]
         future: F,
-        // After the future: whoever waits finds what that held already dropped.
+        // Declared after the future, so that its resources are dropped before the waiter is
+        // notified.
         teller: Teller<F::Output>,
     }
 }
@@ -120,7 +121,7 @@ impl<F: Future> Future for Joined<F> {
     }
 }
 
-/// A task, and the handle that waits for it.
+/// Wraps a future as a task and returns it with its join handle.
 pub(super) fn pair<F: Future>(future: F) -> (impl Future<Output = ()>, JoinHandle<F::Output>) {
     let shared = Arc::new(Mutex::new(Shared { outcome: None, waker: None }));
     let teller = Teller(Some(shared.clone()));

@@ -1,4 +1,4 @@
-//! Machines and scopes: what lives, what is held, what dies.
+//! Lifecycle of machines and scopes: creation, pause, suspend, kill and crash.
 
 use super::clock::{Clocks, Nanos};
 use super::core::Core;
@@ -6,33 +6,32 @@ use super::rng::Stream;
 use super::task::TaskId;
 use super::{MachineId, ScopeId};
 
-/// What is known about a machine.
+/// State of a machine.
 pub(crate) struct Machine {
     pub(super) name: String,
     pub(super) clocks: Clocks,
-    /// What its processes draw from.
+    /// Random number stream for the machine's processes.
     pub(super) rng: Stream,
-    /// How late its timers are.
+    /// Random number stream for timer slack.
     pub(super) lateness: Stream,
     suspended: bool,
-    /// Its scopes are being killed because it crashes.
+    /// True while the machine's scopes are being killed by a crash.
     crashing: bool,
 }
 
-/// What is known about a scope.
+/// State of a scope.
 pub(crate) struct Scope {
     name: String,
     pub(super) machine: MachineId,
     pub(super) alive: bool,
     paused: bool,
-    /// Paused, or on a suspended machine: what becomes runnable is parked.
+    /// True if paused or on a suspended machine. Tasks that become runnable are parked.
     pub(super) held: bool,
     pub(super) parked: Vec<TaskId>,
     exits: Vec<Box<dyn FnOnce()>>,
 }
 
 impl Core {
-    /// Adds a machine.
     pub(super) fn add_machine(&self, name: &str, uptime: u64) -> MachineId {
         let mut machines = self.machines.borrow_mut();
         let taken = machines.iter().any(|machine| machine.name == name);
@@ -50,7 +49,6 @@ impl Core {
         id
     }
 
-    /// Adds a scope.
     pub(super) fn add_scope(&self, machine: MachineId, name: &str) -> ScopeId {
         let held = self.machines.borrow()[machine.index()].suspended;
         let mut scopes = self.scopes.borrow_mut();
@@ -66,7 +64,7 @@ impl Core {
         ScopeId(u32::try_from(scopes.len() - 1).unwrap_or(u32::MAX))
     }
 
-    /// Machine and scope, by name.
+    /// Returns the names of a scope's machine and of the scope.
     pub(super) fn describe(&self, scope: ScopeId) -> String {
         let scopes = self.scopes.borrow();
         let scope = &scopes[scope.index()];
@@ -85,7 +83,7 @@ impl Core {
         self.machines.borrow()[machine.index()].clocks.boot(self.now.get())
     }
 
-    /// Has `exit` called after the scope was killed; at once if it is dead.
+    /// Registers `exit` to run after the scope is killed, or immediately if it is dead.
     pub(super) fn on_exit(&self, scope: ScopeId, exit: Box<dyn FnOnce()>) {
         let mut scopes = self.scopes.borrow_mut();
         let owner = &mut scopes[scope.index()];
@@ -108,8 +106,8 @@ impl Core {
             owner.parked.clear();
             std::mem::take(&mut owner.exits)
         };
-        // All leave the table before the first is dropped: nothing that one of them does wakes
-        // another, or finds it.
+        // Remove all tasks before dropping any, so that no destructor can wake or find another
+        // task.
         let futures: Vec<_> = {
             let mut tasks = self.tasks.borrow_mut();
             let ids = tasks.of_scope(scope);
@@ -123,7 +121,7 @@ impl Core {
         }
     }
 
-    /// Sees whether a scope is held, and lets its tasks run if not.
+    /// Recomputes whether a scope is held, and requeues its parked tasks if it is not.
     fn hold(&self, scope: ScopeId) {
         let parked = {
             let mut scopes = self.scopes.borrow_mut();
@@ -143,7 +141,7 @@ impl Core {
         self.hold(scope);
     }
 
-    /// Changes the clocks of a machine, and with them when its timers are due.
+    /// Changes a machine's clocks and recomputes when its timers are due.
     pub(super) fn change_clocks(
         &self,
         machine: MachineId,
@@ -182,7 +180,7 @@ impl Core {
         }
     }
 
-    /// Kills all scopes of a machine, and begins its boot time anew.
+    /// Kills all scopes of a machine and restarts its boot time.
     pub(super) fn crash(&self, machine: MachineId) {
         self.machines.borrow_mut()[machine.index()].crashing = true;
         for scope in self.scopes_of(machine) {

@@ -1,28 +1,27 @@
-//! How a world schedules.
+//! Scheduler options of a world.
 
 use std::time::Duration;
 
-/// How a world schedules. The default draws the next task from those that can run, and adds
-/// nothing.
+/// Scheduler options. The default picks the next task at random and adds no delays.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {
-    /// First come, first served, instead of a draw among those that can run.
+    /// Runs tasks in FIFO order instead of picking one at random.
     pub fifo: bool,
-    /// One poll in so many goes behind the others that can run; 0 for none.
+    /// One poll in this many is moved behind the other runnable tasks. 0 disables it.
     pub yield_one_in: u32,
-    /// One poll in so many is put off by up to `stall_max` of true time, as on a busy machine; 0
-    /// for none.
+    /// One poll in this many is delayed by up to `stall_max` of true time, as on a busy machine. 0
+    /// disables it.
     pub stall_one_in: u32,
-    /// The longest of these delays.
+    /// Maximum delay of a stalled poll.
     pub stall_max: Duration,
-    /// How late timers of machines fire at most. tokio rounds up to a millisecond.
+    /// Maximum lateness of machine timers. tokio rounds up to a millisecond.
     pub timer_slack: Duration,
-    /// Timers of the runtime run on CLOCK_MONOTONIC, as tokio's do on a real machine: what was left
-    /// to sleep when the machine was suspended is slept after it, and a deadline that passed
-    /// meanwhile is seen that much later. Otherwise they fire as soon as boot time reaches them.
+    /// Runs the runtime's timers on CLOCK_MONOTONIC, as tokio does on a real machine. A sleep
+    /// interrupted by a suspend then continues afterward, and a deadline that passed meanwhile is
+    /// noticed that much later. Otherwise timers fire as soon as boot time reaches them.
     pub timers_stop_in_suspend: bool,
-    /// More polls than this at one instant of true time are a loop that never waits: the scope is
-    /// killed, and this is noted as its panic.
+    /// Maximum number of polls at one instant of true time. More indicates a busy loop: the scope
+    /// is killed and a panic is recorded for it.
     pub polls_per_instant_max: u64,
 }
 

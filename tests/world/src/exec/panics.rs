@@ -1,4 +1,5 @@
-//! Panics of simulated code: findings, not the end of the simulator.
+//! Capture of panics in simulated code. They are recorded as findings and do not stop the
+//! simulator.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -7,16 +8,16 @@ use std::sync::Once;
 
 use super::clock::Nanos;
 
-/// A panic of a task. Its scope was killed: a daemon aborts.
+/// A task panic. Its scope was killed, just as a daemon aborts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Panicked {
-    /// True time.
+    /// True time of the panic.
     pub at: Nanos,
-    /// Machine and scope, by name.
+    /// Names of the machine and the scope.
     pub scope: String,
-    /// What it said.
+    /// Panic message.
     pub text: String,
-    /// File and line; empty for what the executor says.
+    /// File and line. Empty if the executor reported the problem.
     pub place: String,
 }
 
@@ -26,7 +27,7 @@ impl fmt::Display for Panicked {
     }
 }
 
-/// What a caught panic said, and where.
+/// Message and location of a caught panic.
 #[derive(Debug, Clone)]
 pub(super) struct Caught {
     pub(super) text: String,
@@ -40,7 +41,7 @@ thread_local! {
 
 static HOOK: Once = Once::new();
 
-/// Has panics that are caught here told by their text instead of printed.
+/// Installs a panic hook that records caught panics instead of printing them.
 fn install() {
     HOOK.call_once(|| {
         let others = std::panic::take_hook();
@@ -51,19 +52,19 @@ fn install() {
             let text = info.payload_as_str().unwrap_or("(no message)").to_owned();
             let place = info.location().map(|at| format!("{}:{}", at.file(), at.line()));
             let place = place.unwrap_or_default();
-            // The first one: what panics while that one unwinds only follows from it.
+            // Keep the first panic. Any panic during its unwinding is only a consequence.
             CAUGHT
                 .with_borrow_mut(|caught| caught.get_or_insert(Caught { text, place }).text.len());
         }));
     });
 }
 
-/// Runs `f`; a panic gives what it said.
+/// Runs `f` and returns a panic as an error.
 pub(super) fn catch<T>(f: impl FnOnce() -> T) -> Result<T, Caught> {
     install();
     let before = CATCHING.replace(true);
-    // Whoever was in the middle of something when a task panics dies with the task's scope, or
-    // meets a poisoned lock, as the threads of a process do.
+    // Code that observes half-updated state either dies with the task's scope or meets a poisoned
+    // lock, like the threads of a real process.
     let result = catch_unwind(AssertUnwindSafe(f));
     CATCHING.set(before);
     result.map_err(|_| {
@@ -72,7 +73,7 @@ pub(super) fn catch<T>(f: impl FnOnce() -> T) -> Result<T, Caught> {
     })
 }
 
-/// Runs the world's own code, whose panics are the simulator's and are printed as everywhere.
+/// Runs the simulation driver's own code, whose panics are printed as usual.
 pub(super) fn uncaught<T>(f: impl FnOnce() -> T) -> T {
     struct Restore(bool);
     impl Drop for Restore {

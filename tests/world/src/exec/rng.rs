@@ -1,8 +1,8 @@
-//! Random numbers from one seed.
+//! Deterministic random numbers derived from one seed.
 //!
-//! Owns streams that are told apart by name, so that a new machine does not shift the draws of the
-//! others. The generator is xoshiro256++, seeded by splitmix64, both written down here so that a
-//! seed means the same with every version of every library.
+//! Streams are identified by name, so adding a machine does not shift the numbers of the others.
+//! The generator is xoshiro256++, seeded by splitmix64. Both are implemented here so that a seed
+//! does not depend on library versions.
 
 use std::convert::Infallible;
 
@@ -21,7 +21,7 @@ fn splitmix(state: &mut u64) -> u64 {
 }
 
 impl Stream {
-    /// The stream of this name under a seed.
+    /// Creates the stream for a seed and a name.
     pub fn new(seed: u64, name: &str) -> Self {
         let mut state = name.bytes().fold(seed ^ 0xCBF2_9CE4_8422_2325, |hash, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01B3)
@@ -29,7 +29,7 @@ impl Stream {
         Self(std::array::from_fn(|_| splitmix(&mut state)))
     }
 
-    /// The next number.
+    /// Returns the next number.
     pub fn draw(&mut self) -> u64 {
         let s = &mut self.0;
         let result = s[0].wrapping_add(s[3]).rotate_left(23).wrapping_add(s[0]);
@@ -43,18 +43,18 @@ impl Stream {
         result
     }
 
-    /// A number below `n`; 0 where `n` is 0.
+    /// Returns a number below `n`, or 0 if `n` is 0.
     pub fn below(&mut self, n: u64) -> u64 {
         let wide = u128::from(self.draw()) * u128::from(n);
         u64::try_from(wide >> 64).unwrap_or(0)
     }
 
-    /// A number from `low` to `high`, both included.
+    /// Returns a number in `low..=high`.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high.saturating_sub(low).saturating_add(1))
     }
 
-    /// True in `per_million` of a million draws.
+    /// Returns true with a probability of `per_million` in a million.
     pub fn chance(&mut self, per_million: u32) -> bool {
         self.below(1_000_000) < u64::from(per_million)
     }

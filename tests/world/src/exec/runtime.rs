@@ -1,4 +1,4 @@
-//! The runtime that production code sees.
+//! The simulated async runtime and clock that production code runs on.
 
 use std::future::Future;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
@@ -15,7 +15,7 @@ use super::core::Core;
 use super::watch::SimWatch;
 use super::{Elapsed, JoinError, JoinHandle, MachineId, Sleep, Stream, Timeout, World, api};
 
-/// CLOCK_BOOTTIME of the machine that reads it.
+/// A CLOCK_BOOTTIME reading of the current machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SimInstant(u64);
 
@@ -54,7 +54,7 @@ impl openraft_rt::Instant for SimInstant {
     }
 }
 
-/// The clocks of a machine, for production code on it.
+/// A machine's clocks, for production code that runs on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MachineClock(pub MachineId);
 
@@ -70,8 +70,8 @@ impl Clock for MachineClock {
     }
 }
 
-/// The simulated runtime. Its tasks belong to the scope that starts them, its timers to that
-/// scope's machine, its random numbers to that machine's stream.
+/// The simulated runtime. Tasks belong to the scope that spawns them. Timers and random numbers
+/// come from that scope's machine.
 pub struct SimRuntime(World);
 
 impl fmt::Debug for SimRuntime {
@@ -133,7 +133,7 @@ impl AsyncRuntime for SimRuntime {
     type Oneshot = SimOneshot;
     type Mutex<T: OptionalSend + 'static> = SimMutex<T>;
 
-    /// A world of its own, for suites that bring their main task with them.
+    /// Creates a separate world, for test suites that supply their own main task.
     fn new(_threads: usize) -> Self {
         Self(World::new(0))
     }
@@ -145,7 +145,7 @@ impl AsyncRuntime for SimRuntime {
         self.0.block_on(future)
     }
 
-    /// Runs it where it is, after a short time as if a thread did it.
+    /// Runs the closure inline after a short delay, as if another thread had run it.
     fn spawn_blocking<F, T>(act: F) -> impl Future<Output = Result<T, io::Error>> + Send
     where
         F: FnOnce() -> T + Send + 'static,

@@ -1,4 +1,4 @@
-//! Waiting for a clock.
+//! Sleep and timeout futures on simulated clocks.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -11,25 +11,25 @@ use super::clock::nanos;
 use super::core::{self, Core};
 use super::timers::{Action, Face, Key};
 
-/// Sleeps until the CLOCK_BOOTTIME of a machine reaches a value, however that clock is changed
-/// meanwhile. That of [`MachineId::WORLD`] is true time.
+/// Sleeps until a machine's CLOCK_BOOTTIME reaches a value, even if that clock changes meanwhile.
+/// The clock of [`MachineId::WORLD`] is true time.
 #[derive(Debug)]
 pub struct Sleep {
     machine: MachineId,
     deadline: u64,
     /// The clock that the timer runs on.
     face: Face,
-    /// The world, the timer, and whom it wakes.
+    /// The registered timer: its world, key and waker.
     set: Option<(u16, Key, Waker)>,
 }
 
 impl Sleep {
-    /// As a kernel timer on CLOCK_BOOTTIME: it expires also while the machine is suspended.
+    /// Sleeps like a kernel timer on CLOCK_BOOTTIME, which also expires during a suspend.
     pub(super) fn until(machine: MachineId, deadline: u64) -> Self {
         Self { machine, deadline, face: Face::Boot, set: None }
     }
 
-    /// As the runtime of production: see [`super::Options::timers_stop_in_suspend`].
+    /// Sleeps like the production runtime. See [`super::Options::timers_stop_in_suspend`].
     pub(super) fn of_runtime(core: &Core, deadline: u64) -> Self {
         let face = if core.options.timers_stop_in_suspend { Face::Mono } else { Face::Boot };
         Self { machine: core.machine_now(), deadline, face, set: None }
@@ -43,7 +43,7 @@ impl Sleep {
         }
     }
 
-    /// How late the timer fires: none has the world's own.
+    /// Returns a random timer slack. The world's own timers have none.
     fn lateness(&self, core: &Core) -> u64 {
         let slack = nanos(core.options.timer_slack);
         if slack == 0 || self.machine == MachineId::WORLD {
@@ -70,7 +70,7 @@ impl Future for Sleep {
             self.clear();
             return Poll::Ready(());
         }
-        // One that has not fired is kept: most polls of a sleep come from something else.
+        // Keep a timer that has not fired, because most polls of a sleep have another cause.
         let mut running = None;
         if let Some((world, (at, _), waker)) = &self.set
             && *world == core.serial
@@ -99,13 +99,12 @@ impl Drop for Sleep {
     }
 }
 
-/// The deadline came first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("deadline has elapsed")]
 pub struct Elapsed;
 
 pin_project! {
-    /// A future with a deadline. Where both are there at once, the future's value counts.
+    /// A future with a deadline. If both are ready at once, the future's value wins.
     #[derive(Debug)]
     pub struct Timeout<F> {
         #[pin]

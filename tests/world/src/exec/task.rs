@@ -1,8 +1,8 @@
-//! Tasks, their wakers, and which of them are runnable.
+//! Task table, ready queue and wakers.
 //!
-//! Owns the table of tasks and the ready queue. A waker is two numbers: it costs no allocation and
-//! no count, finds its world through the thread it is woken on, and does nothing once its task or
-//! its world is gone.
+//! A waker packs a world number and a task ID, so it needs no allocation or reference count. It
+//! finds its world through the thread that invokes it, and does nothing once its task or world is
+//! gone.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -13,12 +13,12 @@ use super::rng::Stream;
 
 pub(crate) type BoxedTask = Pin<Box<dyn Future<Output = ()>>>;
 
-/// One life of one place in the table.
+/// A slot in the task table and its generation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TaskId {
     pub(crate) index: u32,
-    /// Only the low 24 bits are told apart: a waker that outlives 16 million lives of one place
-    /// wakes somebody else, which every task has to stand.
+    /// Only the low 24 bits are compared. A waker that outlives 16 million generations of a slot
+    /// wakes another task spuriously, which every task must tolerate.
     pub(crate) life: u32,
 }
 
@@ -29,9 +29,9 @@ struct Slot {
     life: u32,
     scope: ScopeId,
     used: bool,
-    /// In the ready queue, parked in its scope, or held back by a timer.
+    /// True while in the ready queue, parked in its scope, or deferred by a timer.
     queued: bool,
-    /// Absent while it is polled, and for a task that is polled by `block_on`.
+    /// `None` during a poll, and for the task polled by `block_on`.
     future: Option<BoxedTask>,
 }
 
@@ -40,7 +40,7 @@ pub(crate) struct Tasks {
     slots: Vec<Slot>,
     free: Vec<u32>,
     ready: VecDeque<TaskId>,
-    /// Orders the runnable; absent for first come, first served.
+    /// Picks among the runnable tasks. `None` means FIFO order.
     pick: Option<Stream>,
 }
 
@@ -69,7 +69,7 @@ impl Tasks {
         self.slots.get_mut(id.index as usize).filter(|slot| slot.used && slot.life == id.life)
     }
 
-    /// Makes a task runnable, if it lives and is not waiting for its turn already.
+    /// Makes a task runnable, unless it has finished or is already queued.
     pub(crate) fn wake(&mut self, id: TaskId) {
         let Some(slot) = self.slot(id) else { return };
         if !std::mem::replace(&mut slot.queued, true) {
@@ -84,12 +84,12 @@ impl Tasks {
         }
     }
 
-    /// How many may be runnable.
+    /// Returns an upper bound on the number of runnable tasks.
     pub(crate) fn runnable(&self) -> usize {
         self.ready.len()
     }
 
-    /// Picks a runnable task, which leaves the queue, and tells its scope.
+    /// Removes a runnable task from the queue and returns it with its scope.
     pub(crate) fn pick(&mut self) -> Option<(TaskId, ScopeId)> {
         loop {
             let id = match &mut self.pick {
@@ -99,14 +99,14 @@ impl Tasks {
                 }
                 _ => self.ready.pop_front()?,
             };
-            // Those of the dead are left in the queue when they die.
+            // Finished tasks are not removed from the queue, so skip them here.
             if let Some(slot) = self.slot(id) {
                 return Some((id, slot.scope));
             }
         }
     }
 
-    /// Takes the future of a picked task out, to poll it: from here on it can be woken again.
+    /// Takes out a picked task's future for polling. The task can be woken again from now on.
     pub(crate) fn begin(&mut self, id: TaskId) -> Option<BoxedTask> {
         let slot = self.slot(id)?;
         slot.queued = false;
@@ -124,7 +124,7 @@ impl Tasks {
         }
     }
 
-    /// Ends a task, and returns its future unless it is being polled.
+    /// Removes a task and returns its future, unless it is being polled.
     pub(crate) fn remove(&mut self, id: TaskId) -> Option<BoxedTask> {
         let slot = self.slot(id)?;
         slot.used = false;
@@ -133,31 +133,31 @@ impl Tasks {
         future
     }
 
-    /// The scope of a task that lives.
+    /// Returns the scope of a live task.
     pub(crate) fn scope_of(&mut self, id: TaskId) -> Option<ScopeId> {
         self.slot(id).map(|slot| slot.scope)
     }
 
-    /// The tasks of a scope, in the order of their places.
+    /// Returns the tasks of a scope in slot order.
     pub(crate) fn of_scope(&self, scope: ScopeId) -> Vec<TaskId> {
         let live = self.slots.iter().enumerate().filter(|(_, s)| s.used && s.scope == scope);
         live.map(|(index, s)| TaskId { index: index as u32, life: s.life }).collect()
     }
 
-    /// How many tasks live.
+    /// Returns the number of live tasks.
     pub(crate) fn count(&self) -> usize {
         self.slots.len() - self.free.len()
     }
 }
 
-/// The waker of a task of the world with this number.
+/// Creates the waker for a task in the world with this serial number.
 pub(crate) fn waker(world: u16, id: TaskId) -> Waker {
     let packed = (u64::from(world) << (LIFE_BITS + INDEX_BITS))
         | (u64::from(id.life) << INDEX_BITS)
         | u64::from(id.index);
-    // SAFETY: the functions of `VTABLE` take their argument for a number and never for an address,
-    // so that there is nothing to keep alive, to count or to free. They may be called on any
-    // thread: they reach only what belongs to the thread they run on.
+    // SAFETY: the functions of `VTABLE` treat their argument as an integer and never dereference
+    // it, so there is nothing to keep alive, count or free. They may be called on any thread,
+    // because they access only that thread's state.
     unsafe { Waker::from_raw(raw(packed as usize as *const ())) }
 }
 

@@ -1,6 +1,5 @@
-//! Timers on many clocks.
-//!
-//! Owns one queue per clock of each machine, and knows which of them is due first in true time.
+//! Timer queues: one per clock of each machine, with the earliest due time over all of them in true
+//! time.
 
 use std::collections::BTreeMap;
 use std::task::Waker;
@@ -9,7 +8,7 @@ use super::MachineId;
 use super::clock::{Clocks, Nanos};
 use super::task::TaskId;
 
-/// Which clock of a machine a queue runs on.
+/// The machine clock that a timer runs on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Face {
     /// CLOCK_BOOTTIME.
@@ -18,28 +17,28 @@ pub(crate) enum Face {
     Mono,
 }
 
-/// What a timer does.
+/// Action of a timer when it fires.
 pub(crate) enum Action {
     Wake(Waker),
     Call(Box<dyn FnOnce()>),
-    /// Makes a task runnable that was held back.
+    /// Makes a deferred task runnable.
     Requeue(TaskId),
 }
 
-/// The time on its clock, and a number which orders timers of one time by their setting.
+/// Due time on the timer's clock, and a sequence number that orders timers with the same due time.
 pub(crate) type Key = (u64, u64);
 
 struct Queue {
     timers: BTreeMap<Key, Action>,
-    /// The true time at which the first is due; the end of time if there is none.
+    /// True time at which the first timer is due, or the maximum time if there is none.
     next: Nanos,
 }
 
 /// All timers of a world.
 pub(crate) struct Timers {
-    /// Two a machine: boot time, then monotonic.
+    /// Two queues per machine: boot time, then monotonic.
     queues: Vec<Queue>,
-    /// The least `next`.
+    /// Minimum of `next` over all queues.
     earliest: Nanos,
     set: u64,
 }
@@ -53,14 +52,14 @@ impl Timers {
         Self { queues: Vec::new(), earliest: Nanos::MAX, set: 0 }
     }
 
-    /// Room for one more machine.
+    /// Adds the queues for a new machine.
     pub(crate) fn add_machine(&mut self) {
         for _ in 0..2 {
             self.queues.push(Queue { timers: BTreeMap::new(), next: Nanos::MAX });
         }
     }
 
-    /// The true time at which the next timer is due; the end of time if there is none.
+    /// Returns the true time at which the next timer is due, or the maximum time if there is none.
     pub(crate) fn earliest(&self) -> Nanos {
         self.earliest
     }
@@ -80,7 +79,7 @@ impl Timers {
         }
     }
 
-    /// The clocks of a machine changed.
+    /// Recomputes due times after a machine's clocks have changed.
     pub(crate) fn clocks_changed(&mut self, machine: MachineId, clocks: &Clocks) {
         self.refresh(index(machine, Face::Boot), clocks);
         self.refresh(index(machine, Face::Mono), clocks);
@@ -107,7 +106,8 @@ impl Timers {
         key
     }
 
-    /// Takes a timer away, if it has not fired. The caller drops it when it holds no borrow.
+    /// Removes a timer that has not fired. The caller must release all borrows before dropping the
+    /// action.
     pub(crate) fn clear(
         &mut self,
         machine: MachineId,
@@ -125,8 +125,8 @@ impl Timers {
         action
     }
 
-    /// Takes the next timer that is due at the true time `now`: machines in their order, and those
-    /// of one clock by their time.
+    /// Removes the next timer that is due at true time `now`, ordered by machine and then by due
+    /// time on each clock.
     pub(crate) fn due(
         &mut self,
         now: Nanos,
@@ -141,7 +141,7 @@ impl Timers {
         Some(action)
     }
 
-    /// Takes everything away.
+    /// Removes all timers.
     pub(crate) fn drain(&mut self) -> Vec<Action> {
         self.earliest = Nanos::MAX;
         let take = |q: &mut Queue| {

@@ -1,9 +1,8 @@
-//! What happened in a run, as lines and as a hash of them.
+//! Trace of a run: its lines and a hash over them.
 
 use super::Nanos;
 
-/// A hash that is quick, and the same in every process and on every machine. Not a defence against
-/// anybody.
+/// A fast hash that is identical in every process and on every machine. It is not cryptographic.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Hash(u64);
 
@@ -17,7 +16,7 @@ impl Hash {
     }
 
     pub(crate) fn text(&mut self, text: &str) {
-        // The length tells texts apart that differ in zeros at their ends.
+        // Hash the length to distinguish texts that differ only in trailing zeros.
         self.number(text.len() as u64);
         let (words, rest) = text.as_bytes().as_chunks::<8>();
         for word in words {
@@ -38,7 +37,7 @@ impl Hash {
 pub(crate) struct Trace {
     pub(crate) hash: Hash,
     pub(crate) keep: bool,
-    /// Prints each line as it comes: also of a run that does not end.
+    /// Prints each line immediately, which also works for a run that never ends.
     pub(crate) print: bool,
     pub(crate) lines: Vec<String>,
 }
@@ -48,7 +47,7 @@ impl Trace {
         Self { hash: Hash::new(), keep: false, print: false, lines: Vec::new() }
     }
 
-    /// Adds a line. `place` is asked for only where lines are kept.
+    /// Adds a line. The origin is computed only if lines are kept or printed.
     pub(crate) fn line(
         &mut self,
         at: Nanos,

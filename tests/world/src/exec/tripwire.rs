@@ -1,14 +1,14 @@
-//! Catches real time and real randomness while a world runs.
+//! Detects use of real time or real randomness while a world runs.
 //!
-//! Owns the switch (whether simulated code runs on this thread) and what happens when such code
-//! asks the operating system for the time or for random bytes: the process aborts, and says who
-//! asked. A binary takes part by [`tripwire!`](crate::tripwire), which puts functions of its own in
-//! the place of the C library's; everything in the process that is linked to that library, Rust's
-//! standard library first of all, calls these.
+//! If simulated code asks the operating system for the time or for random bytes, the process aborts
+//! and reports the caller. A binary opts in with [`tripwire!`](crate::tripwire), which overrides
+//! the C library's functions. Everything linked to that library, including Rust's standard library,
+//! then calls the overrides.
 //!
-//! The keys of Rust's hash maps are the exception: the standard library asks for them once a
-//! thread. Simulated code then gets fixed ones, and [`hash_keys`] counts it. A map whose order
-//! matters still makes two runs on one thread differ, since its keys count up from there.
+//! Hash map keys are the exception. The standard library requests them once per thread, so
+//! simulated code gets fixed keys, and [`hash_keys`] counts the requests. Code that depends on a
+//! map's iteration order still makes two runs on one thread differ, because each new map increments
+//! the keys.
 
 use std::cell::Cell;
 use std::ffi::c_void;
@@ -23,7 +23,7 @@ thread_local! {
 
 static HASH_KEYS: AtomicU64 = AtomicU64::new(0);
 
-/// Restores the switch when it is dropped.
+/// Guard that restores the previous armed state when dropped.
 pub(crate) struct Switched(bool);
 
 impl Drop for Switched {
@@ -32,25 +32,25 @@ impl Drop for Switched {
     }
 }
 
-/// Arms the wire for this thread.
+/// Arms the tripwire for this thread.
 pub(crate) fn arm() -> Switched {
     Switched(ARMED.replace(true))
 }
 
-/// Runs code of whoever runs the world, which may read real clocks.
+/// Runs simulation driver code, which may read real clocks.
 pub(crate) fn disarmed<T>(f: impl FnOnce() -> T) -> T {
     let _switched = Switched(ARMED.replace(false));
     f()
 }
 
-/// Whether simulated code runs on this thread.
+/// Returns whether simulated code is running on this thread.
 pub fn is_armed() -> bool {
-    // A thread that ends runs none.
+    // A thread that is exiting runs no simulated code.
     ARMED.try_with(Cell::get).unwrap_or(false)
 }
 
-/// How often simulated code asked for keys of hash maps, in the whole process. Once a thread is
-/// what the standard library does.
+/// Returns how often simulated code in this process requested hash map keys. The standard library
+/// does so once per thread.
 pub fn hash_keys() -> u64 {
     HASH_KEYS.load(Ordering::Relaxed)
 }
@@ -86,7 +86,7 @@ pub unsafe fn clock_gettime(clock: libc::clockid_t, time: *mut libc::timespec) -
 /// As gettimeofday(2): each pointer has to be null or valid for writing.
 pub unsafe fn gettimeofday(time: *mut libc::timeval, zone: *mut c_void) -> libc::c_int {
     check("gettimeofday");
-    // SAFETY: as above.
+    // SAFETY: the caller's pointers are passed unchanged to the kernel, which checks them.
     unsafe { libc::syscall(libc::SYS_gettimeofday, time, zone) as libc::c_int }
 }
 
@@ -97,7 +97,7 @@ pub unsafe fn gettimeofday(time: *mut libc::timeval, zone: *mut c_void) -> libc:
 pub unsafe fn time(time: *mut libc::time_t) -> libc::time_t {
     check("time");
     let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `now` is ours, and `time` is written only where there is something.
+    // SAFETY: `now` is a local variable, and `time` is written only if it is not null.
     unsafe {
         libc::syscall(libc::SYS_clock_gettime, libc::CLOCK_REALTIME, &mut now);
         if !time.is_null() {
@@ -113,7 +113,7 @@ pub unsafe fn time(time: *mut libc::time_t) -> libc::time_t {
 /// As nanosleep(2): `span` has to be valid, `left` null or valid for writing.
 pub unsafe fn nanosleep(span: *const libc::timespec, left: *mut libc::timespec) -> libc::c_int {
     check("nanosleep");
-    // SAFETY: as above.
+    // SAFETY: the caller's pointers are passed unchanged to the kernel, which checks them.
     unsafe { libc::syscall(libc::SYS_nanosleep, span, left) as libc::c_int }
 }
 
@@ -129,15 +129,15 @@ pub unsafe fn clock_nanosleep(
     left: *mut libc::timespec,
 ) -> libc::c_int {
     check("clock_nanosleep");
-    // SAFETY: as above; errno is this thread's.
+    // SAFETY: the caller's pointers are passed unchanged to the kernel, and errno is thread-local.
     unsafe {
         let rc = libc::syscall(libc::SYS_clock_nanosleep, clock, flags, span, left);
         if rc == 0 { 0 } else { *libc::__errno_location() }
     }
 }
 
-/// The kernel's getrandom(2), for code that is not simulated. Keys of hash maps are fixed ones for
-/// code that is: only the standard library asks with GRND_INSECURE, and only for those.
+/// The kernel's getrandom(2), for code that is not simulated. Simulated code gets fixed hash map
+/// keys: only the standard library passes GRND_INSECURE, and only for those keys.
 ///
 /// # Safety
 /// As getrandom(2): `buffer` has to be valid for writing `length` bytes.
@@ -148,23 +148,24 @@ pub unsafe fn getrandom(
 ) -> libc::ssize_t {
     if is_armed() && flags & libc::GRND_INSECURE != 0 {
         HASH_KEYS.fetch_add(1, Ordering::Relaxed);
-        // SAFETY: the caller's promise.
+        // SAFETY: the caller guarantees that `buffer` is writable for `length` bytes.
         unsafe { std::ptr::write_bytes(buffer.cast::<u8>(), 0x5a, length) };
         return length as libc::ssize_t;
     }
     check("getrandom");
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller guarantees that `buffer` is writable for `length` bytes.
     unsafe { libc::syscall(libc::SYS_getrandom, buffer, length, flags) as libc::ssize_t }
 }
 
-/// Puts the tripwire into a binary: once, at the top of its main file, and in no library.
+/// Installs the tripwire in a binary. Use it once, at the top of the main file, and never in a
+/// library.
 ///
-/// While a world runs on a thread, whatever reads a real clock, sleeps in real time or draws real
+/// While a world runs on a thread, reading a real clock, sleeping in real time or drawing real
 /// randomness on that thread aborts the process with a message and a backtrace.
 #[macro_export]
 macro_rules! tripwire {
     () => {
-        /// Functions of the C library, with a check before them.
+        /// Overrides of C library functions that check the tripwire first.
         mod tripwire_functions {
             use $crate::exec::tripwire::{self, libc};
 

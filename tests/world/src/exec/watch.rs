@@ -1,7 +1,7 @@
-//! The watch channel of the simulated runtime.
+//! Watch channel of the simulated runtime.
 //!
-//! Unlike `crate::watch` it counts its receivers and lets several borrow the value at once, as
-//! openraft's trait demands. Those who wait are woken in the order in which they began to wait.
+//! Unlike `crate::watch`, it counts its receivers and allows concurrent borrows of the value, as
+//! openraft's trait requires. Waiters are woken in FIFO order.
 
 use std::future::poll_fn;
 use std::ops::Deref;
@@ -13,12 +13,12 @@ use openraft_rt::{OptionalSend, OptionalSync};
 
 #[derive(Debug, Default)]
 struct Ends {
-    /// Grows with every change.
+    /// Incremented on every change.
     version: u64,
     senders: usize,
     receivers: usize,
     last_place: u64,
-    /// Who waits, oldest first.
+    /// Waiters, oldest first.
     waiting: Vec<(u64, Waker)>,
 }
 
@@ -37,14 +37,14 @@ impl<T> Shared<T> {
         SimWatchRef(self.value.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Wakes all who wait. None of them is polled before the caller waits.
+    /// Wakes all waiters. None is polled until the caller yields.
     fn wake(&self) {
         let waiting = std::mem::take(&mut self.ends().waiting);
         waiting.into_iter().for_each(|(_, waker)| waker.wake());
     }
 }
 
-/// The value, as long as this is held. To change it meanwhile would never end: it panics.
+/// A borrow of the value. Changing the value while it is held would deadlock, so it panics instead.
 #[derive(Debug)]
 pub struct SimWatchRef<'a, T>(RwLockReadGuard<'a, T>);
 
@@ -64,7 +64,7 @@ pub struct SimWatch;
 #[derive(Debug)]
 pub struct WatchSender<T>(Arc<Shared<T>>);
 
-/// Follows a value. A clone has seen what the original has seen.
+/// Watches a value. A clone starts at the version that the original has seen.
 #[derive(Debug)]
 pub struct WatchReceiver<T> {
     shared: Arc<Shared<T>>,
@@ -133,7 +133,8 @@ impl<T: OptionalSend + OptionalSync> openraft_rt::WatchSender<SimWatch, T> for W
         F: FnOnce(&mut T) -> bool,
     {
         let modified = {
-            // One thread: a lock that is taken is held by the caller, and would never be free.
+            // There is only one thread, so a held lock belongs to the caller and would never be
+            // released.
             let mut value = match self.0.value.try_write() {
                 Ok(value) => value,
                 Err(std::sync::TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
@@ -164,7 +165,7 @@ impl<T: OptionalSend + OptionalSync> openraft_rt::WatchSender<SimWatch, T> for W
     }
 }
 
-/// A place among those who wait, left when it is dropped.
+/// An entry in the waiter list, removed on drop.
 struct Place<'a, T> {
     shared: &'a Shared<T>,
     number: Option<u64>,

@@ -1,4 +1,4 @@
-//! A world, as whoever runs it sees it.
+//! Public interface for creating and running a simulated world.
 
 use std::fmt;
 use std::future::Future;
@@ -13,8 +13,8 @@ use super::options::Options;
 use super::panics::Panicked;
 use super::{MachineId, ScopeId, api};
 
-/// Everything of one run. Dropping it drops all tasks. The code of a thread is in the world that
-/// was made last; those of a thread are dropped in the reverse order.
+/// The simulated world of one run. Dropping it drops all tasks. A thread's code runs in the most
+/// recently created world, and worlds must be dropped in reverse order of creation.
 pub struct World {
     core: Rc<Core>,
     outer: Option<Rc<Core>>,
@@ -30,12 +30,12 @@ impl fmt::Debug for World {
 }
 
 impl World {
-    /// An empty world at true time 0, with machine [`MachineId::WORLD`] and its scope.
+    /// Creates an empty world at true time 0, with machine [`MachineId::WORLD`] and its scope.
     pub fn new(seed: u64) -> Self {
         Self::with_options(seed, Options::default())
     }
 
-    /// The same with other rules.
+    /// Creates an empty world with custom scheduler options.
     pub fn with_options(seed: u64, options: Options) -> Self {
         let core = Core::new(seed, options);
         let outer = core::enter(Some(core.clone()));
@@ -45,13 +45,13 @@ impl World {
         Self { core, outer }
     }
 
-    /// A new machine that was booted `uptime_ns` ago. Its name, which no other has, decides its
+    /// Adds a machine that booted `uptime_ns` ago. Its name must be unique and determines its
     /// random numbers.
     pub fn machine(&self, name: &str, uptime_ns: u64) -> MachineId {
         self.core.add_machine(name, uptime_ns)
     }
 
-    /// A new scope on a machine.
+    /// Adds a scope on a machine.
     pub fn scope(&self, machine: MachineId, name: &str) -> ScopeId {
         self.core.add_scope(machine, name)
     }
@@ -66,16 +66,16 @@ impl World {
         api::spawn_on(scope, future)
     }
 
-    /// Runs until true time is `until`, with all that happens at it, or until `on_step`, which is
-    /// called after each poll, returns false; returns whether the time came. It comes also where
+    /// Runs up to and including true time `until`, or until `on_step` returns false. `on_step` is
+    /// called after each poll. Returns whether the time was reached, which also happens when
     /// nothing is left to do.
     pub fn run_until(&self, until: Nanos, on_step: &mut dyn FnMut() -> bool) -> bool {
         let run = Run { until, on_step: Some(on_step), ..Run::default() };
         self.core.run(run) != End::Stopped
     }
 
-    /// Runs until a future of the caller's is done, in the scope of the world. It may borrow, and
-    /// need not be `Send`. Panics where nothing can happen any more: it waits for what never comes.
+    /// Runs a future to completion in the world's scope. It may borrow and need not be `Send`.
+    /// Panics if the world becomes idle before the future completes.
     pub fn block_on<F: Future>(&self, future: F) -> F::Output {
         let core = &self.core;
         let id = core.tasks.borrow_mut().add(ScopeId::WORLD, None);
@@ -89,37 +89,37 @@ impl World {
         value.unwrap_or_else(|| panic!("nothing can happen any more, and the future is not done"))
     }
 
-    /// How often a task was polled.
+    /// Returns the total number of task polls.
     pub fn polls(&self) -> u64 {
         self.core.polls.get()
     }
 
-    /// How many tasks there are.
+    /// Returns the number of live tasks.
     pub fn tasks(&self) -> usize {
         self.core.tasks.borrow().count()
     }
 
-    /// Panics since this was asked last.
+    /// Returns the panics recorded since the last call.
     pub fn take_panics(&self) -> Vec<Panicked> {
         std::mem::take(&mut self.core.panics.borrow_mut())
     }
 
-    /// Keeps the lines of the trace, not their hash alone.
+    /// Retains the trace lines in addition to their hash.
     pub fn keep_trace(&self, keep: bool) {
         self.core.trace.borrow_mut().keep = keep;
     }
 
-    /// Prints the lines of the trace as they come.
+    /// Prints trace lines as they occur.
     pub fn print_trace(&self) {
         self.core.trace.borrow_mut().print = true;
     }
 
-    /// The hash of everything traced so far.
+    /// Returns the hash of the trace so far.
     pub fn trace_hash(&self) -> u64 {
         self.core.trace.borrow().hash.value()
     }
 
-    /// The lines that were kept since this was asked last.
+    /// Returns the trace lines retained since the last call.
     pub fn take_trace(&self) -> Vec<String> {
         std::mem::take(&mut self.core.trace.borrow_mut().lines)
     }

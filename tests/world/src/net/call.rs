@@ -1,7 +1,7 @@
-//! Requests and replies.
+//! Request/reply calls over the simulated network.
 //!
-//! A handler is a task of the scope that serves: it dies with that, and is dropped when it hears
-//! that the caller has given up, as gRPC servers do with the handlers of calls that are cancelled.
+//! A handler is a task of the serving scope and dies with it. It is also dropped when the caller's
+//! cancellation arrives, as in a gRPC server.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -15,58 +15,59 @@ use openraft_rt::AsyncRuntime;
 use super::{Port, RETRY, Way, net, with_each};
 use crate::exec::{self, JoinHandle, MachineId, ScopeId, SimRuntime, nanos};
 
-/// Answers one request, of a machine; `None` sends no reply.
+/// Handles one request from a machine. `None` sends no reply.
 pub type Handler = Arc<
     dyn Fn(MachineId, Vec<u8>) -> Pin<Box<dyn Future<Output = Option<Vec<u8>>> + Send>>
         + Send
         + Sync,
 >;
 
-/// Why no reply came.
+/// Reason why no reply arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
-    /// The deadline passed: the request may have been carried out.
+    /// The deadline passed. The request may have been executed.
     #[error("no reply within the deadline")]
     TimedOut,
-    /// The machine is there, and nobody listens, or the one who did has ended: the request may have
-    /// been carried out.
+    /// The machine is up, but nothing listens or the serving process has exited. The request may
+    /// have been executed.
     #[error("connection refused or reset")]
     Refused,
 }
 
 type Outcome = Result<Vec<u8>, Failure>;
 
-/// A call that somebody waits for.
+/// A call whose caller is waiting.
 #[derive(Default)]
 struct Pending {
     outcome: Option<Outcome>,
     waker: Option<Waker>,
 }
 
-/// Who answers at a port.
+/// The handler registered at a port.
 #[derive(Clone)]
 struct Served {
     scope: ScopeId,
     handler: Handler,
 }
 
-/// All calls, and who serves.
+/// All pending calls and registered handlers.
 #[derive(Default)]
 pub(super) struct Calls {
     served: BTreeMap<(MachineId, Port), Served>,
     last: u64,
     pending: BTreeMap<u64, Pending>,
-    /// The handlers that run, by call and a number of their own: a call may arrive twice.
+    /// Running handlers, keyed by call ID and a sequence number, because a request may arrive
+    /// twice.
     running: BTreeMap<(u64, u64), JoinHandle<()>>,
 }
 
-/// Answers requests at a port of its machine with tasks of this scope, until another serves there or
-/// the scope ends.
+/// Serves requests at a port of the scope's machine with tasks of that scope, until another handler
+/// replaces it or the scope ends.
 pub fn serve(scope: ScopeId, port: Port, handler: Handler) {
     let machine = exec::machine_of(scope);
     let before = net().borrow_mut().calls.served.insert((machine, port), Served { scope, handler });
     drop(before);
-    // What a handler holds is memory of the process, and goes with it.
+    // A handler's captured state is process memory, so drop it when the process exits.
     exec::on_exit(scope, move || {
         let ended = {
             let state = net();
@@ -78,14 +79,14 @@ pub fn serve(scope: ScopeId, port: Port, handler: Handler) {
     });
 }
 
-/// Nobody answers at a port any more.
+/// Stops serving a port.
 pub fn close(machine: MachineId, port: Port) {
     let ended = net().borrow_mut().calls.served.remove(&(machine, port));
     drop(ended);
 }
 
-/// Sends a request from the machine of the running scope, and waits for the first reply. Every copy
-/// that arrives is carried out. `deadline` is of the caller's clock.
+/// Sends a request from the running scope's machine and waits for the first reply. Every copy that
+/// arrives is executed. `deadline` is measured on the caller's clock.
 pub async fn call(
     to: MachineId,
     port: Port,
@@ -109,7 +110,7 @@ pub async fn call(
     SimRuntime::timeout(deadline, waiting).await.unwrap_or(Err(Failure::TimedOut))
 }
 
-/// Waits for the outcome of a call, and gives the call up when it is dropped before.
+/// Future for the result of a call. Dropping it early cancels the call.
 struct Waiting {
     way: Way,
     id: u64,
@@ -154,7 +155,7 @@ impl Drop for Waiting {
     }
 }
 
-/// The handlers of a call hear that nobody waits for them.
+/// Delivers a cancellation and aborts the call's handlers.
 fn give_up(way: Way, id: u64) {
     let handlers: Vec<_> = {
         let state = net();
@@ -169,7 +170,7 @@ fn give_up(way: Way, id: u64) {
     handlers.iter().for_each(JoinHandle::abort);
 }
 
-/// A request arrives.
+/// Delivers a request.
 fn arrive(way: Way, id: u64, payload: Vec<u8>) {
     let served = {
         let state = net();
@@ -180,7 +181,7 @@ fn arrive(way: Way, id: u64, payload: Vec<u8>) {
         state.calls.served.get(&(way.to, way.port)).cloned()
     };
     if exec::is_suspended(way.to) {
-        // Its kernel hears nothing. What carries requests sends them again.
+        // A suspended kernel receives nothing, so the transport retransmits.
         exec::at(exec::now() + nanos(RETRY), move || arrive(way, id, payload));
         return;
     }
@@ -205,7 +206,7 @@ fn arrive(way: Way, id: u64, payload: Vec<u8>) {
     net().borrow_mut().calls.running.insert(key, task);
 }
 
-/// A handler at work. If its process dies, the machine resets the connection.
+/// Guard of a running handler. If its process dies, the machine resets the connection.
 struct Serving {
     way: Way,
     key: (u64, u64),
@@ -225,7 +226,7 @@ impl Drop for Serving {
     }
 }
 
-/// Sends an outcome back. The caller takes the first that arrives.
+/// Sends a result back. The caller uses the first one that arrives.
 fn answer(way: Way, id: u64, outcome: Outcome) {
     let back = way.back();
     let copies = net().borrow_mut().copies(back);

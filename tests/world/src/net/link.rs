@@ -1,28 +1,29 @@
-//! Links: one direction between two machines each, and how it treats what is sent on it.
+//! Directed links between machines: their delay, loss, duplication and cuts.
 
 use std::collections::BTreeMap;
 
 use super::{Port, Way};
 use crate::exec::{self, MachineId, Nanos, Stream};
 
-/// A kind of traffic, so that a fault can hit a part of what goes over a link. Ports are on lane 0
-/// unless [`super::set_lane`] says otherwise.
+/// A class of traffic, so that a fault can affect only part of a link's traffic. Ports use lane 0
+/// unless [`super::set_lane`] assigns another.
 pub type Lane = u8;
 
-/// How a link treats what is sent on it. Messages overtake each other wherever their delays say so.
+/// Delay, loss and duplication of a link. Messages are reordered whenever their delays differ
+/// enough.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Quality {
-    /// Shortest delay, in microseconds.
+    /// Minimum delay, in microseconds.
     pub delay_us: u64,
-    /// Longest usual delay above the shortest, in microseconds.
+    /// Maximum normal delay above the minimum, in microseconds.
     pub jitter_us: u64,
-    /// How many of a million messages are much later.
+    /// Messages per million that get an extra delay.
     pub late_ppm: u32,
-    /// By how much at most, in microseconds.
+    /// Maximum extra delay, in microseconds.
     pub late_us: u64,
-    /// How many of a million are lost.
+    /// Messages per million that are lost.
     pub loss_ppm: u32,
-    /// How many of a million arrive twice.
+    /// Messages per million that are duplicated.
     pub duplicate_ppm: u32,
 }
 
@@ -41,7 +42,7 @@ impl Default for Quality {
 }
 
 impl Quality {
-    /// Within one machine.
+    /// Quality of the loopback link within one machine.
     pub const LOCAL: Self = Self {
         delay_us: 10,
         jitter_us: 20,
@@ -60,17 +61,17 @@ impl Quality {
     }
 }
 
-/// What faults make of one direction between two machines, or of one kind of traffic on it.
+/// Fault state of one direction between two machines, or of one lane on it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Link {
-    /// Where it is not the usual one.
+    /// Override of the baseline quality.
     pub(super) quality: Option<Quality>,
-    /// How many faults cut it.
+    /// Number of faults that cut the link.
     pub(super) cuts: u32,
 }
 
 impl Link {
-    /// Adds a cut, or takes one away.
+    /// Adds or removes a cut.
     pub(super) fn cut(&mut self, is: bool) {
         self.cuts = if is { self.cuts + 1 } else { self.cuts.saturating_sub(1) };
     }
@@ -80,7 +81,7 @@ impl Link {
 #[derive(Default)]
 pub(super) struct Links {
     pub(super) usual: Quality,
-    /// Those with faults.
+    /// Links with faults that affect all lanes.
     pub(super) whole: BTreeMap<(MachineId, MachineId), Link>,
     pub(super) part: BTreeMap<(MachineId, MachineId, Lane), Link>,
     pub(super) lanes: BTreeMap<Port, Lane>,
@@ -96,12 +97,12 @@ impl Links {
         self.part.get(&(way.from, way.to, lane))
     }
 
-    /// Whether the direction is cut for everything.
+    /// Returns whether the direction is cut for all traffic.
     pub(super) fn is_cut_whole(&self, from: MachineId, to: MachineId) -> bool {
         from != to && self.whole.get(&(from, to)).is_some_and(|link| link.cuts > 0)
     }
 
-    /// Whether the direction is cut for what concerns this port.
+    /// Returns whether the direction is cut for this port's traffic.
     pub(super) fn is_cut(&self, way: Way) -> bool {
         let part = || way.from != way.to && self.part_of(way).is_some_and(|link| link.cuts > 0);
         self.is_cut_whole(way.from, way.to) || part()
@@ -114,7 +115,7 @@ impl Links {
         self.part_of(way).and_then(|link| link.quality).unwrap_or(self.usual)
     }
 
-    /// The stream of a link, told from others by the names of its machines.
+    /// Returns the link's random number stream, which is named after its two machines.
     fn draws(&mut self, way: Way) -> &mut Stream {
         self.draws.entry((way.from, way.to)).or_insert_with(|| {
             let (from, to) = (exec::name_of(way.from), exec::name_of(way.to));
@@ -122,8 +123,8 @@ impl Links {
         })
     }
 
-    /// After how long one packet arrives; `None` where it is lost on the way. Cuts do not count
-    /// here, so that they do not shift what is drawn after them.
+    /// Returns the delay of one packet, or `None` if it is lost. Cuts are ignored here so that they
+    /// do not shift later random numbers.
     pub(super) fn packet(&mut self, way: Way) -> Option<Nanos> {
         let quality = self.quality(way);
         let draws = self.draws(way);
@@ -132,7 +133,7 @@ impl Links {
         (!lost).then_some(delay)
     }
 
-    /// Whether a packet arrives twice.
+    /// Decides whether a packet is duplicated.
     pub(super) fn is_doubled(&mut self, way: Way) -> bool {
         let ppm = self.quality(way).duplicate_ppm;
         ppm > 0 && self.draws(way).chance(ppm)

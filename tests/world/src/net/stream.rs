@@ -1,11 +1,12 @@
-//! Connections: messages in order and once, or an end.
+//! TCP-like connections: messages arrive in order and exactly once, or the connection ends.
 //!
-//! As TCP's. What is sent is sent again until the other machine acknowledges it. While the way
-//! there is cut nothing arrives; while only the way back is cut everything arrives, and the sender
-//! does not know. A sender that hears nothing for [`GIVE_UP`] breaks off; a side that only waits
-//! learns nothing of a cut, however long. The end of a process is told to the other side by its
-//! kernel, behind everything that was sent; a machine that is off tells nothing, and one that has
-//! booted since resets what it does not know.
+//! Data is retransmitted until the other machine acknowledges it. While the forward direction is
+//! cut, nothing arrives. While only the return direction is cut, everything arrives but the sender
+//! does not know. A sender that gets no acknowledgment for [`GIVE_UP`] aborts the connection. A
+//! side that only waits never notices a cut.
+//!
+//! When a process exits, its kernel notifies the peer after all data already sent. A machine that
+//! is off sends nothing, and a rebooted one resets connections that it does not know.
 
 mod connect;
 mod pipe;
@@ -22,44 +23,44 @@ pub(super) use connect::Listener;
 pub use connect::{Incoming, Refused, connect, listen};
 use pipe::{Item, Pipe};
 
-/// How long what is sent is tried.
+/// Time after which a sender stops retransmitting and aborts the connection.
 pub const GIVE_UP: Duration = Duration::from_secs(30);
 
-/// How much may be under way and unread before [`Connection::room`] waits, in bytes.
+/// Number of sent but unread bytes at which [`Connection::room`] waits.
 const WINDOW: usize = 256 * 1024;
 
-/// Why nothing more comes.
+/// Reason why a connection ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum StreamEnd {
-    /// The other side closed it, or its process ended. Everything that it had sent has come.
+    /// The peer closed the connection, or its process exited. All its data has arrived.
     #[error("the connection is closed")]
     Closed,
-    /// The other side does not know this connection any more.
+    /// The peer no longer knows this connection.
     #[error("connection reset by peer")]
     Reset,
-    /// What was sent was not acknowledged for [`GIVE_UP`].
+    /// Sent data was not acknowledged within [`GIVE_UP`].
     #[error("connection timed out")]
     TimedOut,
 }
 
-/// One of the two sides of a connection: 0 made it, 1 took it.
+/// Side of a connection: 0 connected, 1 accepted.
 type Side = usize;
 
-/// What a side's kernel knows.
+/// Kernel state of one side of a connection.
 struct End {
     machine: MachineId,
-    /// The boot of the machine whose kernel it is.
+    /// Boot count of the machine when the connection was created.
     boots: u64,
-    /// Somebody holds it.
+    /// Whether a process still holds the socket.
     open: bool,
-    /// What arrived and was not read yet, oldest first.
+    /// Received but unread messages, oldest first.
     unread: std::collections::VecDeque<Vec<u8>>,
-    /// The other side says that nothing more comes.
+    /// Whether the peer has finished sending.
     finished: bool,
     broken: Option<StreamEnd>,
     reader: Option<Waker>,
     writer: Option<Waker>,
-    /// What it sends.
+    /// Outgoing direction.
     pipe: Pipe,
 }
 
@@ -75,7 +76,7 @@ pub(super) struct Streams {
     all: BTreeMap<u64, Stream>,
 }
 
-/// One side of a connection. Dropping it closes it, as the end of its process does.
+/// One side of a connection. Dropping it closes it, as process exit does.
 #[derive(Debug)]
 pub struct Connection {
     id: u64,
@@ -85,18 +86,18 @@ pub struct Connection {
 }
 
 impl Stream {
-    /// The way from a side to the other one.
+    /// Returns the route from one side to the other.
     fn way(&self, from: Side) -> Way {
         let machine = |side: Side| self.ends[side].machine;
         Way { from: machine(from), to: machine(1 - from), port: self.port }
     }
 
-    /// Whether the kernel of a side is still the one that knows this connection.
+    /// Returns whether a side's kernel still knows this connection, that is, has not rebooted.
     fn is_known(&self, side: Side) -> bool {
         exec::boots(self.ends[side].machine) == self.ends[side].boots
     }
 
-    /// Whether nobody will ever ask for this connection again.
+    /// Returns whether the connection's state is no longer needed.
     fn is_over(&self) -> bool {
         (0..2).all(|side| {
             let end = &self.ends[side];
@@ -106,7 +107,7 @@ impl Stream {
 }
 
 impl State {
-    /// Makes a connection between two machines that both know of it.
+    /// Creates an established connection between two machines.
     fn new_stream(&mut self, way: Way) -> (Connection, Connection) {
         let end = |machine: MachineId| End {
             machine,
@@ -127,7 +128,7 @@ impl State {
         (side(0, way), side(1, way.back()))
     }
 
-    /// Breaks a side, and returns who is to be woken.
+    /// Aborts one side and returns the wakers to notify.
     fn break_off(&mut self, id: u64, side: Side, why: StreamEnd) -> Vec<Waker> {
         let Some(stream) = self.streams.all.get_mut(&id) else { return Vec::new() };
         let end = &mut stream.ends[side];
@@ -149,7 +150,7 @@ fn wake(wakers: impl IntoIterator<Item = Waker>) {
     wakers.into_iter().for_each(Waker::wake);
 }
 
-/// A reset arrives at a side.
+/// Delivers a reset to a side.
 fn reset(id: u64, side: Side) {
     let wakers = {
         let state = net();
@@ -164,8 +165,8 @@ fn reset(id: u64, side: Side) {
     wake(wakers);
 }
 
-/// Sends a reset to a side. It is not sent again: whoever misses it gets another one for the next
-/// thing that he sends.
+/// Sends a reset to a side. It is not retransmitted: a side that misses it gets another in response
+/// to its next segment.
 fn send_reset(id: u64, to: Side) {
     let delay = {
         let state = net();
@@ -179,17 +180,17 @@ fn send_reset(id: u64, to: Side) {
 }
 
 impl Connection {
-    /// The machine at the other end.
+    /// Returns the machine at the other end.
     pub fn peer(&self) -> MachineId {
         self.to
     }
 
-    /// Its number: both sides have the same.
+    /// Returns the connection's ID, which is the same on both sides.
     pub fn id(&self) -> u64 {
         self.id
     }
 
-    /// What `f` finds, or a reset where the connection is not known any more.
+    /// Runs `f` on this side's state, or reports a reset if the connection no longer exists.
     fn with<T>(&self, f: impl FnOnce(&mut End) -> Result<T, StreamEnd>) -> Result<T, StreamEnd> {
         let state = net();
         let mut state = state.borrow_mut();
@@ -197,16 +198,15 @@ impl Connection {
         stream.map_or(Err(StreamEnd::Reset), |stream| f(&mut stream.ends[self.side]))
     }
 
-    /// Sends a message. That it is taken does not say that it arrives. It takes any number of them;
-    /// who wants to be held up by a slow reader waits for [`Self::room`] before.
+    /// Queues a message. Success does not mean delivery. The queue is unbounded, so await
+    /// [`Self::room`] first to get backpressure from a slow reader.
     pub fn send(&self, message: Vec<u8>) -> Result<(), StreamEnd> {
         self.with(|end| end.broken.map_or(Ok(()), Err))?;
         pipe::push(self.id, self.side, Item::Message(message));
         Ok(())
     }
 
-    /// Waits until less than 256 kB are under way and unread. Safe to cancel. It has no deadline of
-    /// its own.
+    /// Waits until less than 256 kB are sent but unread. Cancel safe. Has no timeout.
     pub async fn room(&self) -> Result<(), StreamEnd> {
         poll_fn(|cx| {
             let poll = self.with(|end| match end.broken {
@@ -222,12 +222,12 @@ impl Connection {
         .await
     }
 
-    /// How many bytes that were sent the other side's process has not read yet.
+    /// Returns the number of sent bytes that the peer's process has not read.
     pub fn unread_bytes(&self) -> usize {
         self.with(|end| Ok(end.pipe.unread_bytes())).unwrap_or(0)
     }
 
-    /// The next message. Safe to cancel. It has no deadline of its own.
+    /// Receives the next message. Cancel safe. Has no timeout.
     pub async fn receive(&self) -> Result<Vec<u8>, StreamEnd> {
         poll_fn(|cx| {
             let poll = self.with(|end| {
@@ -255,7 +255,7 @@ impl Connection {
         .await
     }
 
-    /// Whether this side knows that the other one is gone. There may still be something to receive.
+    /// Returns whether this side knows that the peer is gone. Unread messages may remain.
     pub fn is_closed(&self) -> bool {
         self.with(|end| Ok(end.finished || end.broken.is_some())).unwrap_or(true)
     }
@@ -263,7 +263,7 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        // A world that ends tells nobody.
+        // No notification is needed when the world is being dropped.
         if !exec::is_there() {
             return;
         }
@@ -284,8 +284,7 @@ impl Drop for Connection {
             let farewell = match end.broken {
                 Some(_) => Farewell::None,
                 None if off || !known => Farewell::None,
-                // What the process did not read is lost, and the other side is told so (RFC 2525,
-                // section 2.17).
+                // Unread data is lost, so the peer gets a reset (RFC 2525, section 2.17).
                 None if unread => Farewell::Reset,
                 None => Farewell::Finish,
             };
@@ -303,7 +302,7 @@ impl Drop for Connection {
     }
 }
 
-/// The true time after which a sender that heard nothing since breaks off.
+/// Returns the true time at which a sender with no acknowledgment after `since` aborts.
 fn give_up_at(since: exec::Nanos) -> exec::Nanos {
     since.saturating_add(nanos(GIVE_UP))
 }

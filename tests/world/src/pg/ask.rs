@@ -1,7 +1,7 @@
-//! What can be asked of a server from outside: by clients, by other servers, by whoever runs it.
+//! External interface of a modeled server, for clients, other servers and the simulation driver.
 //!
-//! Every call does what follows from it at once, as far as that takes no time; the rest is due
-//! later, see [`Server::due`].
+//! Each call immediately applies all effects that take no time. The rest becomes due later. See
+//! [`Server::due`].
 
 use quorate_types::{BootTime, Lsn};
 
@@ -19,12 +19,12 @@ impl Server {
     /// Opens a session.
     ///
     /// # Errors
-    /// Nothing listens, or it takes no connections now.
+    /// The server is not running or is not accepting connections.
     pub fn connect(&mut self, now: BootTime, name: &str) -> Result<Pid> {
         self.with(now, |live| live.open_session(name)).unwrap_or(Err(Refused::NotRunning))
     }
 
-    /// Closes a session. One that waits for standbys ends with its wait.
+    /// Closes a session. A session that waits for standbys ends when its wait does.
     pub fn disconnect(&mut self, now: BootTime, session: Pid) {
         self.with(now, |live| live.disconnect(session));
     }
@@ -50,24 +50,24 @@ impl Server {
         run.sessions.get_mut(&session).ok_or(Refused::NoSession)
     }
 
-    /// `INSERT`, in the session's transaction.
+    /// Runs `INSERT` in the session's transaction.
     ///
     /// # Errors
-    /// It is read-only, busy or gone.
+    /// The session is read-only, busy or gone.
     pub fn insert(&mut self, now: BootTime, session: Pid, value: u64) -> Result<()> {
         self.with(now, |live| live.insert(session, value)).unwrap_or(Err(Refused::NotRunning))
     }
 
-    /// `COMMIT`. Answered by an event with this ticket.
+    /// Runs `COMMIT`. The result is an event with this ticket.
     ///
     /// # Errors
-    /// The session is busy or gone: nothing was done.
+    /// The session is busy or gone. Nothing was done.
     pub fn commit(&mut self, now: BootTime, session: Pid, ticket: Ticket) -> Result<()> {
         self.with(now, |live| live.commit(session, ticket)).unwrap_or(Err(Refused::NotRunning))
     }
 
-    /// `INSERT` and `COMMIT` in one message, answered by an event with this ticket whatever becomes
-    /// of it. A backend that is stopped does it when it goes on.
+    /// Runs `INSERT` and `COMMIT` as one message. Any result is reported by an event with this
+    /// ticket. A suspended backend runs it when it resumes.
     pub fn write(&mut self, now: BootTime, session: Pid, value: u64, ticket: Ticket) {
         let sent = self.with(now, |live| live.write(session, value, ticket));
         if sent.is_none() {
@@ -83,8 +83,8 @@ impl Server {
         self.with(now, |live| live.rollback(session)).unwrap_or(Err(Refused::NotRunning))
     }
 
-    /// `pg_logical_emit_message(true, ...)` in a transaction of its own. Answered by an event with
-    /// this ticket; returns the end of its record.
+    /// Runs `pg_logical_emit_message(true, ...)` in its own transaction, and returns the end LSN of
+    /// its record. The result is an event with this ticket.
     ///
     /// # Errors
     /// The server is a standby, or the session is busy or gone.
@@ -102,16 +102,16 @@ impl Server {
         self.with(now, |live| live.terminate(pid) || live.terminate_sender(pid)).unwrap_or(false)
     }
 
-    /// `CHECKPOINT`; a restartpoint on a standby. Answered by an event with this ticket.
+    /// Runs `CHECKPOINT`, or a restartpoint on a standby. The result is an event with this ticket.
     ///
     /// # Errors
-    /// It does not run, or takes no statements now.
+    /// The server is not running or is not accepting statements.
     pub fn checkpoint(&mut self, now: BootTime, ticket: Ticket) -> Result<()> {
         self.open_for_statements()?;
         self.with(now, |live| live.ask_checkpoint(ticket)).ok_or(Refused::NotRunning)
     }
 
-    /// Whether a statement would be answered.
+    /// Checks that the server would respond to a statement.
     fn open_for_statements(&self) -> Result<()> {
         if self.stopped.all {
             return Err(Refused::Silent);
@@ -124,10 +124,10 @@ impl Server {
         }
     }
 
-    /// All rows that a new transaction sees.
+    /// Returns all rows visible to a new transaction.
     ///
     /// # Errors
-    /// It does not run, or takes no statements now.
+    /// The server is not running or is not accepting statements.
     pub fn rows(&self) -> Result<Rows> {
         self.open_for_statements()?;
         let run = self.run.as_ref().ok_or(Refused::NotRunning)?;
@@ -136,34 +136,34 @@ impl Server {
         Ok(rows)
     }
 
-    /// `pg_promote(false)`. Answered by an event with this ticket, once it is a primary.
+    /// Runs `pg_promote(false)`. An event with this ticket follows once the server is a primary.
     ///
     /// # Errors
-    /// It is no standby, or takes no statements now.
+    /// The server is not a standby or is not accepting statements.
     pub fn promote(&mut self, now: BootTime, ticket: Option<Ticket>) -> Result<()> {
         self.open_for_statements()?;
         self.signal_promotion(now, ticket)
     }
 
-    /// The same by a signal, which needs no session.
+    /// Requests promotion with a signal, which needs no session.
     ///
     /// # Errors
-    /// It does not recover.
+    /// The server is not in recovery.
     pub fn signal_promotion(&mut self, now: BootTime, ticket: Option<Ticket>) -> Result<()> {
         self.with(now, |live| live.ask_promotion(ticket)).unwrap_or(Err(Refused::NotRunning))
     }
 }
 
-/// Settings, slots, and what is done by hand.
+/// Settings, replication slots, and manual interventions.
 impl Server {
-    /// Writes the settings' files. They are read at a start and with [`Server::reload`].
+    /// Writes the configuration files. They are read at startup and by [`Server::reload`].
     pub fn write_conf(&mut self, conf: Settings) {
         if let Some(dir) = &mut self.dir {
             dir.conf = conf;
         }
     }
 
-    /// `pg_reload_conf`: returns before anybody has read the files.
+    /// `pg_reload_conf`. Returns before any process has read the files.
     pub fn reload(&mut self, now: BootTime) {
         let at = self.env.after(now, self.env.pace.reload);
         if let Some(run) = self.run.as_mut().filter(|r| r.postmaster.alive) {
@@ -172,11 +172,11 @@ impl Server {
         self.tick(now);
     }
 
-    /// `pg_create_physical_replication_slot`. `reserve` is whether it keeps WAL from now on; else
-    /// it does from its first use on.
+    /// `pg_create_physical_replication_slot`. With `reserve`, the slot retains WAL immediately.
+    /// Otherwise it does from its first use.
     ///
     /// # Errors
-    /// It exists, or no statements are taken.
+    /// The slot exists, or the server is not accepting statements.
     pub fn create_slot(&mut self, name: &str, reserve: bool) -> Result<()> {
         self.open_for_statements()?;
         let (Some(dir), Some(run)) = (&mut self.dir, &self.run) else {
@@ -185,7 +185,7 @@ impl Server {
         if dir.slots.contains_key(name) {
             return Err(Refused::Exists);
         }
-        // On a standby from the last restartpoint on: replay does not go back before it.
+        // A standby reserves from its last restartpoint, because replay never goes back further.
         let from = if run.startup.is_some() { dir.control.redo } else { run.log.inserted() };
         let restart = reserve.then_some(from);
         let slot =
@@ -197,7 +197,7 @@ impl Server {
     /// `pg_drop_replication_slot`.
     ///
     /// # Errors
-    /// It does not exist, is in use, or no statements are taken.
+    /// The slot is missing or in use, or the server is not accepting statements.
     pub fn drop_slot(&mut self, name: &str) -> Result<()> {
         self.slot_mut(name)?;
         if let Some(dir) = &mut self.dir {
@@ -206,10 +206,10 @@ impl Server {
         Ok(())
     }
 
-    /// `pg_replication_slot_advance`: never backwards, and never beyond what is there.
+    /// `pg_replication_slot_advance`. Never moves backward or beyond the server's current LSN.
     ///
     /// # Errors
-    /// It does not exist, is in use, or no statements are taken.
+    /// The slot is missing or in use, or the server is not accepting statements.
     pub fn advance_slot(&mut self, name: &str, to: Lsn) -> Result<()> {
         let end = self.position();
         let slot = self.slot_mut(name)?;
@@ -218,10 +218,10 @@ impl Server {
         Ok(())
     }
 
-    /// Has a slot that nobody uses hold no dead rows back any more.
+    /// Clears the xmin of an inactive slot, so that it no longer holds back vacuum.
     ///
     /// # Errors
-    /// It does not exist, is in use, or no statements are taken.
+    /// The slot is missing or in use, or the server is not accepting statements.
     pub fn release_slot(&mut self, name: &str) -> Result<()> {
         self.slot_mut(name).map(|slot| slot.holds_xmin = false)
     }
@@ -233,7 +233,7 @@ impl Server {
         if slot.active.is_some() { Err(Refused::InUse) } else { Ok(slot) }
     }
 
-    /// How far it is: flushed on a primary, replayed on a standby.
+    /// Returns the flush LSN of a primary or the replay LSN of a standby.
     pub fn position(&self) -> Lsn {
         match &self.run {
             Some(run) => run.startup.as_ref().map_or(run.log.flushed, |s| s.replay),
@@ -241,7 +241,7 @@ impl Server {
         }
     }
 
-    /// Has replay stand still, or go on.
+    /// Pauses or resumes WAL replay.
     pub fn pause_replay(&mut self, now: BootTime, paused: bool) {
         self.with(now, |live| {
             if let Some(startup) = &mut live.run.startup {
@@ -250,8 +250,7 @@ impl Server {
         });
     }
 
-    /// Has walsenders do nothing at all, or go on: those for whom the other side gave a name that
-    /// is `wanted`.
+    /// Blocks or unblocks the walsenders whose `application_name` matches `wanted`.
     pub fn stick_senders(&mut self, now: BootTime, stuck: bool, wanted: impl Fn(&str) -> bool) {
         self.with(now, |live| {
             let senders = live.run.senders.values_mut();
@@ -261,7 +260,7 @@ impl Server {
         });
     }
 
-    /// Stops one process as SIGSTOP does, a walsender or a backend, or lets it go on.
+    /// Suspends (like SIGSTOP) or resumes one walsender or backend.
     pub fn freeze(&mut self, now: BootTime, pid: Pid, frozen: bool) {
         self.with(now, |live| {
             if let Some(sender) = live.run.senders.get_mut(&pid) {
@@ -272,7 +271,7 @@ impl Server {
         });
     }
 
-    /// Writes a record of no interest, of this many bytes: a load of data.
+    /// Writes a filler WAL record of this many bytes, modeling a bulk load.
     pub fn bulk(&mut self, now: BootTime, bytes: u64) {
         self.with(now, |live| {
             if live.run.startup.is_none() {
@@ -285,10 +284,10 @@ impl Server {
 
 /// Replication connections.
 impl Server {
-    /// Somebody dials. Without anybody who listens the connection is refused by the machine.
+    /// Accepts an incoming replication connection. If nothing listens, the machine refuses it.
     ///
     /// # Errors
-    /// Nothing listens, or nobody answers.
+    /// Nothing listens, or the postmaster does not respond.
     pub fn accept(&mut self, now: BootTime, conn: Conn, hello: &Hello) -> Result<()> {
         if self.stopped.all || self.stopped.postmaster {
             return Err(Refused::Silent);
@@ -299,7 +298,7 @@ impl Server {
         self.with(now, |live| live.accept(conn, hello)).ok_or(Refused::NotRunning)
     }
 
-    /// A message has come. Processes that are stopped find it when they go on.
+    /// Delivers a message. A suspended process receives it when it resumes.
     pub fn receive(&mut self, now: BootTime, conn: Conn, wire: Wire) {
         if self.reads_nothing(conn) {
             self.inbox.push_back((conn, Some(wire)));
@@ -315,7 +314,7 @@ impl Server {
         });
     }
 
-    /// Whether the process at this connection is stopped.
+    /// Returns whether the process that owns this connection is suspended.
     fn reads_nothing(&self, conn: Conn) -> bool {
         let receives = |run: &super::server::Run| {
             run.receiver.as_ref().is_some_and(|receiver| receiver.conn == conn)
@@ -323,15 +322,14 @@ impl Server {
         self.stopped.all || (self.stopped.receiver && self.run.as_ref().is_some_and(receives))
     }
 
-    /// Whether a message on this connection would find somebody. If not, the machine answers that
-    /// there is no such connection.
+    /// Returns whether a process owns this connection. If none does, the machine resets it.
     pub fn knows(&self, conn: Conn) -> bool {
         let Some(run) = &self.run else { return false };
         run.senders.values().any(|s| s.conn == conn)
             || run.receiver.as_ref().is_some_and(|r| r.conn == conn)
     }
 
-    /// The other side, or the network, has closed a connection.
+    /// Handles a connection closed by the peer or by the network.
     pub fn closed(&mut self, now: BootTime, conn: Conn) {
         if self.reads_nothing(conn) {
             self.inbox.push_back((conn, None));

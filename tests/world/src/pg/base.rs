@@ -1,4 +1,4 @@
-//! What a server is made of: numbers, how long things take, and what it tells the world.
+//! Basic types of the PostgreSQL model: IDs, latencies, disk faults, errors and output events.
 
 use std::time::Duration;
 
@@ -6,78 +6,74 @@ use quorate_types::{BootTime, Timeline};
 
 use super::stream::{Hello, Wire};
 
-/// A process of a server. Never used twice.
+/// ID of a server process. Never reused.
 pub type Pid = u64;
 
-/// What a client calls a request, to know its answer again.
+/// Client-chosen ID that matches a response to its request.
 pub type Ticket = u64;
 
-/// A replication connection. Unique in the world.
+/// ID of a replication connection, unique within the world.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Conn {
-    /// The number of the server that dialled.
+    /// Number of the server that opened the connection.
     pub dialler: u32,
-    /// Which of its connections.
+    /// Sequence number among that server's connections.
     pub number: u64,
 }
 
-/// How long something takes: from `least` to `most`, evenly.
+/// A uniformly distributed range of durations.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Span {
-    /// The shortest.
     pub least: Duration,
-    /// The longest.
     pub most: Duration,
 }
 
 impl Span {
-    /// From `least` to `most` milliseconds.
+    /// Creates a range from bounds in milliseconds.
     pub const fn millis(least: u64, most: u64) -> Self {
         Self { least: Duration::from_millis(least), most: Duration::from_millis(most) }
     }
 
-    /// From `least` to `most` microseconds.
+    /// Creates a range from bounds in microseconds.
     pub const fn micros(least: u64, most: u64) -> Self {
         Self { least: Duration::from_micros(least), most: Duration::from_micros(most) }
     }
 }
 
-/// How long the work of a server takes. By default nothing takes any time.
+/// Durations of a server's operations. All default to zero.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Pace {
-    /// From the start of the postmaster to the beginning of recovery.
+    /// From postmaster start to the start of recovery.
     pub start: Span,
-    /// Replay of what is there at a start.
+    /// Replay of the existing WAL at startup.
     pub recover: Span,
-    /// From a reload to the postmaster's having read the files, and again until each process has.
+    /// From a reload until the postmaster has read the files, and again until each process has.
     pub reload: Span,
     /// Flushing WAL to disk.
     pub fsync: Span,
     /// From the flush of a record on a standby to its replay.
     pub apply: Span,
-    /// A checkpoint that is asked for.
+    /// A requested checkpoint.
     pub checkpoint: Span,
-    /// A checkpoint that nobody waits for.
+    /// A spread checkpoint that no session waits for.
     pub spread: Span,
     /// Each of the two steps of a promotion.
     pub promote: Span,
-    /// From the signal to stop to the checkpoint with which a server stops.
+    /// From the shutdown signal to the shutdown checkpoint.
     pub stop: Span,
-    /// How long a process goes on after its postmaster was killed.
+    /// Time for which a process survives after its postmaster is killed.
     pub orphan: Span,
 }
 
-/// The randomness that a server was given.
+/// A server's random number generator (splitmix64).
 #[derive(Debug, Clone)]
 pub struct Dice(u64);
 
 impl Dice {
-    /// A stream of numbers that the seed decides.
     pub fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// The next number.
     pub fn roll(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -86,7 +82,7 @@ impl Dice {
         z ^ (z >> 31)
     }
 
-    /// A time within `span`.
+    /// Returns a random duration within the range.
     pub fn within(&mut self, span: Span) -> Duration {
         let room = span.most.saturating_sub(span.least).as_nanos() as u64;
         if room == 0 {
@@ -96,23 +92,23 @@ impl Dice {
     }
 }
 
-/// The disk under a data directory.
+/// Fault state of the disk under a data directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Disk {
-    /// Whether it answers nothing at all.
+    /// The disk does not respond.
     pub hung: bool,
-    /// Whether it says that it has flushed what it has not.
+    /// The disk reports flushes that it did not perform.
     pub lies: bool,
-    /// Whether there is no room on it.
+    /// The disk has no free space.
     pub full: bool,
-    /// Whether everything that is written to it fails.
+    /// Every write fails.
     pub fails: bool,
-    /// How much longer a flush takes.
+    /// Extra duration of each flush.
     pub slower: Duration,
 }
 
 impl Disk {
-    /// What the server says when it writes, where that does not work.
+    /// Returns the server's error message if writes currently fail.
     pub(super) fn refuses(&self) -> Option<&'static str> {
         match (self.full, self.fails) {
             (true, _) => Some(NO_SPACE),
@@ -122,150 +118,114 @@ impl Disk {
     }
 }
 
-/// What is said where there is no room.
+/// Error message for a full disk.
 pub const NO_SPACE: &str = "could not write to file: No space left on device";
 
-/// What of a server was stopped with SIGSTOP.
+/// The processes of a server that are suspended with SIGSTOP.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Stopped {
     /// Every process.
     pub all: bool,
-    /// The postmaster: nothing is started or reloaded any more.
+    /// The postmaster. Nothing is started or reloaded.
     pub postmaster: bool,
     /// The checkpointer.
     pub checkpointer: bool,
-    /// The walwriter: what nobody waits for stays unflushed.
+    /// The walwriter. WAL that no session waits for stays unflushed.
     pub walwriter: bool,
-    /// The walreceiver: what comes stays unread.
+    /// The walreceiver. Incoming messages stay unread.
     pub receiver: bool,
 }
 
-/// How a client's request ended.
+/// Result of a client request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// It was done, without any warning.
+    /// Completed without a warning.
     Acknowledged,
-    /// It was done here, and the wait for standbys was given up: the client is told so by a
-    /// warning. Nobody may rely on it.
+    /// Committed locally, with a warning that the wait for standbys was canceled. The commit may be
+    /// lost.
     AckedWithWarning,
-    /// It was not done.
+    /// Not executed.
     Refused(Refused),
-    /// The connection is gone: nobody knows.
+    /// The connection was lost, so the outcome is unknown.
     Lost,
 }
 
-/// Why a server does not do what it is asked.
+/// Reason why a server rejects a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    /// Nothing listens.
     #[error("connection refused")]
     NotRunning,
-    /// The processes that would have to answer are stopped: there is no answer, ever.
+    /// The processes that would respond are suspended, so no response ever arrives.
     #[error("no answer")]
     Silent,
-    /// It starts, or is not consistent yet.
+    /// The server is starting or has not reached consistency.
     #[error("the database system is starting up")]
     Starting,
-    /// It stops.
     #[error("the database system is shutting down")]
     ShuttingDown,
-    /// The transaction is read-only.
     #[error("cannot execute INSERT in a read-only transaction")]
     ReadOnly,
-    /// There is no such session any more.
     #[error("the connection is closed")]
     NoSession,
-    /// The session has not ended what it was asked before.
     #[error("another command is already in progress")]
     Busy,
-    /// It is a primary.
     #[error("recovery is not in progress")]
     NotInRecovery,
-    /// There is one of that name already.
+    /// A slot with this name already exists.
     #[error("it already exists")]
     Exists,
-    /// There is none of that name.
+    /// No slot has this name.
     #[error("it does not exist")]
     Missing,
-    /// It is used by a process.
+    /// The slot is in use by a process.
     #[error("it is in use")]
     InUse,
 }
 
-/// What a server tells the world.
+/// Output event of a server.
 #[derive(Debug, Clone)]
 pub enum Event {
-    /// It opens a replication connection.
+    /// The server opens a replication connection.
     Dial {
-        /// Which.
         conn: Conn,
-        /// To which address.
         address: String,
-        /// What it says first.
+        /// The first message on the connection.
         hello: Hello,
     },
-    /// It sends something on one.
-    Send {
-        /// Which.
-        conn: Conn,
-        /// What.
-        wire: Wire,
-    },
-    /// Its end of a connection was closed: the other side is told by the kernel.
-    Close {
-        /// Which.
-        conn: Conn,
-    },
-    /// A request was answered, or its connection broke.
-    Answered {
-        /// Which.
-        ticket: Ticket,
-        /// How.
-        outcome: Outcome,
-    },
-    /// A session was ended by the server.
-    SessionEnded {
-        /// Which.
-        session: Pid,
-    },
-    /// The postmaster has ended.
+    /// The server sends a message on a replication connection.
+    Send { conn: Conn, wire: Wire },
+    /// The server's end of a connection closed. The kernel notifies the peer.
+    Close { conn: Conn },
+    /// A request completed, or its connection broke.
+    Answered { ticket: Ticket, outcome: Outcome },
+    /// The server terminated a session.
+    SessionEnded { session: Pid },
+    /// The postmaster has exited.
     Ended {
-        /// How, for a person.
+        /// Human-readable cause.
         how: String,
     },
-    /// No process of it is left.
+    /// All processes of the server have exited.
     Empty,
-    /// The wait of a commit for standbys was given up: its rows are visible from now on.
-    GivenUp {
-        /// They.
-        rows: Vec<u64>,
-    },
-    /// A standby is connected to what it streams from.
-    Streams {
-        /// On which timeline.
-        timeline: Timeline,
-    },
-    /// Something worth a line in a log.
-    Said {
-        /// What.
-        text: String,
-    },
+    /// A commit stopped waiting for standbys. Its rows are now visible.
+    GivenUp { rows: Vec<u64> },
+    /// A standby started streaming from its upstream.
+    Streams { timeline: Timeline },
+    /// A server log message.
+    Said { text: String },
 }
 
-/// What all processes of a server share with the machine.
+/// Machine environment shared by all processes of a server.
 #[derive(Debug, Clone)]
 pub struct Env {
     /// The server's number.
     pub number: u32,
-    /// How long its work takes.
     pub pace: Pace,
-    /// Its randomness.
     pub dice: Dice,
-    /// Its disk.
     pub disk: Disk,
-    /// What it has to tell.
+    /// Output events not yet collected.
     pub out: Vec<Event>,
-    /// Numbers that were given out.
+    /// Number of connection IDs allocated so far.
     pub(super) conns: u64,
     pub(super) pids: u64,
 }
@@ -305,7 +265,7 @@ impl Env {
         self.out.push(Event::Send { conn, wire });
     }
 
-    /// When something that begins now will have ended.
+    /// Returns a random completion time for work that starts now.
     pub(super) fn after(&mut self, now: BootTime, span: Span) -> BootTime {
         now.plus(self.dice.within(span))
     }

@@ -1,4 +1,4 @@
-//! The checkpointer: checkpoints, restartpoints, and whether anybody waits for standbys.
+//! The checkpointer: checkpoints, restartpoints, and the flag that enables synchronous replication.
 
 use std::sync::Arc;
 
@@ -10,16 +10,15 @@ use super::directory::State;
 use super::server::{Live, Phase};
 use super::wal::{Kind, Record, segment_start};
 
-/// What the checkpointer can do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Work {
     /// A checkpoint, or a restartpoint on a standby.
     Online,
-    /// The one with which a server stops.
+    /// The shutdown checkpoint.
     Shutdown,
 }
 
-/// One that is being done.
+/// A checkpoint in progress.
 #[derive(Debug, Clone)]
 pub(super) struct Doing {
     work: Work,
@@ -35,7 +34,7 @@ pub(super) struct Checkpointer {
     pub conf: Arc<Settings>,
     pub reload_at: Option<BootTime>,
     pub doing: Option<Doing>,
-    /// Who waits for the next one.
+    /// Requests that wait for the next checkpoint.
     pub waiting: Vec<Ticket>,
     pub next_at: BootTime,
 }
@@ -47,7 +46,7 @@ impl Checkpointer {
         [doing, next, self.reload_at].into_iter().flatten().min()
     }
 
-    /// Everybody who waits for a checkpoint.
+    /// Returns all requests that wait for a checkpoint.
     pub(super) fn tickets(&self) -> impl Iterator<Item = Ticket> {
         let doing = self.doing.iter().flat_map(|d| d.tickets.iter());
         doing.chain(&self.waiting).copied()
@@ -55,7 +54,8 @@ impl Checkpointer {
 }
 
 impl Live<'_> {
-    /// Begins a checkpoint where none is being done. `hurry` is whether somebody waits for it.
+    /// Starts a checkpoint unless one is in progress. A requested checkpoint is fast, and any other
+    /// is spread.
     pub(super) fn begin_checkpoint(&mut self, work: Work, hurry: bool) {
         let span = match (work, hurry) {
             (Work::Shutdown, _) => self.env.pace.stop,
@@ -67,7 +67,7 @@ impl Live<'_> {
         let checkpointer = &mut self.run.checkpointer;
         checkpointer.next_at = self.now.plus(checkpointer.conf.checkpoint_timeout);
         let tickets = match checkpointer.doing.take() {
-            // The stop does not wait for what was begun before it.
+            // A shutdown does not wait for a checkpoint in progress.
             Some(doing) if work == Work::Shutdown => doing.tickets,
             Some(doing) => {
                 checkpointer.doing = Some(doing);
@@ -78,7 +78,8 @@ impl Live<'_> {
         checkpointer.doing = Some(Doing { work, redo, until, record: None, tickets });
     }
 
-    /// `CHECKPOINT`: one that begins from now on. One that nobody waited for is hurried up.
+    /// Handles `CHECKPOINT`, which waits for a checkpoint that starts after the request. A spread
+    /// checkpoint in progress is sped up.
     pub(super) fn ask_checkpoint(&mut self, ticket: Ticket) {
         if self.run.checkpointer.doing.is_none() {
             self.begin_checkpoint(Work::Online, true);
@@ -94,7 +95,7 @@ impl Live<'_> {
         }
     }
 
-    /// Lets the checkpointer do what it can do now. Returns whether it did anything.
+    /// Advances the checkpointer. Returns whether it did anything.
     pub(super) fn step_checkpointer(&mut self) -> bool {
         let now = self.now;
         let primary = self.run.startup.is_none();
@@ -161,7 +162,7 @@ impl Live<'_> {
         self.checkpoint_done(doing);
     }
 
-    /// A restartpoint: recovery can begin at the last checkpoint that was replayed
+    /// Completes a restartpoint, so that recovery can start at the last replayed checkpoint
     /// (`CreateRestartPoint`).
     fn finish_restartpoint(&mut self) {
         let Some(doing) = self.run.checkpointer.doing.take() else { return };
@@ -189,7 +190,7 @@ impl Live<'_> {
         self.checkpoint_done(doing);
     }
 
-    /// Everything that has changed is on disk, and WAL that nobody needs any more is removed.
+    /// Flushes all changed pages and removes WAL that is no longer needed.
     fn flush_pages(&mut self, redo: Lsn, end: Lsn, keep: u64) {
         self.dir.pages = self.run.pages.clone();
         let mut oldest = redo.min(Lsn(end.0.saturating_sub(keep)));
@@ -219,7 +220,8 @@ impl Live<'_> {
         }
     }
 
-    /// Whether anybody waits for standbys is what the checkpointer last read.
+    /// Enables or disables waiting for standbys according to the settings that the checkpointer
+    /// last read.
     pub(super) fn define_sync(&mut self) {
         let defined = self.run.checkpointer.conf.synchronous.is_some();
         for session in self.run.sync.define(defined) {

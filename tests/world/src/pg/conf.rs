@@ -1,15 +1,15 @@
-//! Settings, as far as they matter here (PostgreSQL manual, chapter 20).
+//! The server settings that the simulated PostgreSQL supports (PostgreSQL manual, chapter 20).
 
 use std::time::Duration;
 
-/// Who must confirm a commit: `synchronous_standby_names` (PostgreSQL manual, section 20.6.2).
+/// Parsed `synchronous_standby_names` (PostgreSQL manual, section 20.6.2).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SyncNames {
-    /// Whether the first of them must (`FIRST`), or any of them (`ANY`).
+    /// True for priority-based (`FIRST`), false for quorum-based (`ANY`) synchronous replication.
     pub first: bool,
-    /// How many.
+    /// Number of standbys that must acknowledge a commit.
     pub count: usize,
-    /// Of whom, by `application_name`; `*` is everybody.
+    /// Candidate standbys by `application_name`; `*` matches any standby.
     pub names: Vec<String>,
 }
 
@@ -24,7 +24,8 @@ impl SyncNames {
         Self { first: true, ..Self::any(count, names) }
     }
 
-    /// The priority that a standby of this name has; 0 for none (`SyncRepGetStandbyPriority`).
+    /// Returns the priority of the standby `name`, or 0 if it is not listed
+    /// (`SyncRepGetStandbyPriority`).
     pub fn priority(&self, name: &str) -> u32 {
         let place = self.names.iter().position(|n| n == "*" || n.eq_ignore_ascii_case(name));
         match place {
@@ -34,7 +35,7 @@ impl SyncNames {
         }
     }
 
-    /// The setting's text.
+    /// Formats the value in the syntax of `synchronous_standby_names`.
     pub fn render(&self) -> String {
         let names: Vec<String> = self.names.iter().map(|n| format!("\"{n}\"")).collect();
         let method = if self.first { "FIRST" } else { "ANY" };
@@ -42,30 +43,29 @@ impl SyncNames {
     }
 }
 
-/// Where a standby takes WAL from: `primary_conninfo` and `primary_slot_name`.
+/// The server that a standby streams WAL from: `primary_conninfo` and `primary_slot_name`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Upstream {
-    /// The server's address.
     pub address: String,
-    /// What the standby calls itself there (`application_name`).
+    /// The standby's `application_name`.
     pub name: String,
-    /// The slot that it uses there.
+    /// Replication slot on the upstream server.
     pub slot: Option<String>,
 }
 
-/// How durable a commit is before it is acknowledged: `synchronous_commit`.
+/// Values of `synchronous_commit`: how durable a commit is before it is acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Level {
-    /// It need not be on any disk.
+    /// Does not wait for any flush.
     Off,
-    /// It is on this server's disk.
+    /// Waits for the local flush.
     Local,
-    /// The synchronous standbys have written it.
+    /// Waits until the synchronous standbys have written the commit.
     RemoteWrite,
-    /// The synchronous standbys have flushed it.
+    /// Waits until the synchronous standbys have flushed the commit.
     #[default]
     On,
-    /// The synchronous standbys have applied it.
+    /// Waits until the synchronous standbys have replayed the commit.
     RemoteApply,
 }
 
@@ -94,14 +94,14 @@ pub struct Settings {
     pub wal_keep: u64,
     /// `checkpoint_timeout`.
     pub checkpoint_timeout: Duration,
-    /// A custom setting by which the product says what the server is for (`quorate.role`).
+    /// Custom setting `quorate.role`, in which Quorate records the server's role.
     pub role: String,
-    /// The same for its epoch (`quorate.epoch`).
+    /// Custom setting `quorate.epoch`, in which Quorate records the server's epoch.
     pub epoch: u64,
 }
 
 impl Default for Settings {
-    /// PostgreSQL's own, but for the intervals that the product shortens.
+    /// Returns PostgreSQL's defaults, except for the intervals that Quorate shortens.
     fn default() -> Self {
         Self {
             synchronous: None,

@@ -1,4 +1,4 @@
-//! A data directory: what is on disk, and what would be lost.
+//! Simulated data directory: control file, WAL, replication slots and rows as stored on disk.
 
 use std::collections::BTreeMap;
 
@@ -9,20 +9,20 @@ use super::history::{Histories, History};
 use super::wal::{Kind, Record, Wal, Xid};
 use crate::check::Rows;
 
-/// Where the log of a fresh data directory begins.
+/// First LSN of a freshly initialized data directory.
 const FIRST: Lsn = Lsn(SEGMENT_ONE + 40);
 const SEGMENT_ONE: u64 = super::wal::SEGMENT;
 
-/// What a data directory was last seen to do (`pg_control`).
+/// Database cluster state as recorded in `pg_control`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum State {
-    /// Stopped in order as a primary.
+    /// Cleanly shut down as a primary.
     ShutDown,
-    /// Stopped in order as a standby.
+    /// Cleanly shut down as a standby.
     ShutDownInRecovery,
-    /// Killed while it stopped.
+    /// Killed during shutdown.
     ShuttingDown,
-    /// In crash recovery, or killed in it.
+    /// In crash recovery, or killed during it.
     InCrashRecovery,
     /// A standby, running or killed.
     InArchiveRecovery,
@@ -30,42 +30,41 @@ pub enum State {
     InProduction,
 }
 
-/// The control file.
+/// Contents of `pg_control`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Control {
-    /// Whose directory it is.
     pub system_id: SystemId,
-    /// What it does.
     pub state: State,
-    /// Where the latest checkpoint's record begins.
+    /// Start LSN of the latest checkpoint record.
     pub checkpoint: Lsn,
-    /// Where recovery starts.
+    /// LSN at which recovery starts.
     pub redo: Lsn,
     /// Timeline of the latest checkpoint.
     pub timeline: Timeline,
-    /// A standby is consistent from here on; 0/0 for a primary.
+    /// Minimum recovery point, from which a standby is consistent; 0/0 for a primary.
     pub min_recovery: Lsn,
-    /// The timeline of that position; 0 for a primary.
+    /// Timeline of the minimum recovery point; 0 for a primary.
     pub min_recovery_timeline: Timeline,
-    /// Where the backup began of which the end was not replayed yet; 0/0 for none.
+    /// Start LSN of a backup whose end has not been replayed yet; 0/0 if there is none.
     pub backup_start: Lsn,
-    /// Where that backup ends, where it was taken from a standby.
+    /// End LSN of that backup, if it was taken from a standby.
     pub backup_end: Lsn,
 }
 
 impl Control {
-    /// The newest timeline that it knows: where the search for a newer one begins.
+    /// Returns the newest timeline in the control file. The search for a newer timeline starts
+    /// there.
     pub fn newest_timeline(&self) -> Timeline {
         self.timeline.max(self.min_recovery_timeline)
     }
 
-    /// Whether it was shut down cleanly.
+    /// Checks whether the server was shut down cleanly.
     pub fn is_clean(&self) -> bool {
         matches!(self.state, State::ShutDown | State::ShutDownInRecovery)
     }
 }
 
-/// The rows, and what is not committed yet.
+/// Table contents: committed rows and the inserts of open transactions.
 #[derive(Debug, Clone, Default)]
 pub struct Pages {
     rows: Rows,
@@ -74,18 +73,16 @@ pub struct Pages {
 }
 
 impl Pages {
-    /// All committed rows.
+    /// Returns all committed rows.
     pub fn rows(&self) -> &Rows {
         &self.rows
     }
 
-    /// The number of the next transaction.
     pub fn next_xid(&self) -> Xid {
         self.next_xid
     }
 
-    /// Does what a record says. Doing it twice is doing it once, as long as nothing else comes
-    /// between.
+    /// Applies a WAL record. Applying it twice in a row has the same effect as applying it once.
     pub fn apply(&mut self, kind: Kind) {
         match kind {
             Kind::Insert { xid, value } => {
@@ -110,12 +107,12 @@ impl Pages {
         }
     }
 
-    /// What a transaction has inserted so far.
+    /// Returns the values that the open transaction `xid` has inserted so far.
     pub fn open(&self, xid: Xid) -> &[u64] {
         self.open.get(&xid).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// Nobody is left who could commit what is not committed.
+    /// Discards all open transactions, once no backend is left that could commit them.
     pub fn forget_open(&mut self) {
         self.open.clear();
     }
@@ -124,29 +121,29 @@ impl Pages {
 /// A replication slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Slot {
-    /// WAL is kept from here on; `None` where it was never used.
+    /// The slot's `restart_lsn`, from which WAL is retained; `None` if the slot was never used.
     pub restart: Option<Lsn>,
-    /// The same as it is on disk: what is left after a crash.
+    /// The `restart_lsn` saved on disk, which is the value after a crash.
     pub saved: Option<Lsn>,
-    /// The process that uses it.
+    /// PID of the process that holds the slot.
     pub active: Option<u64>,
-    /// Whether it goes with its connection.
+    /// Whether the slot is dropped when its connection closes.
     pub temporary: bool,
-    /// Whether it holds back the removal of dead rows.
+    /// Whether the slot holds back the removal of dead rows.
     pub holds_xmin: bool,
 }
 
-/// `backup_label`: the directory is a copy, or was rewound.
+/// Contents of `backup_label`, which is present after a base backup or a rewind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Label {
-    /// The checkpoint from which recovery begins.
+    /// Checkpoint from which recovery starts.
     pub checkpoint: Lsn,
-    /// Where replay begins.
+    /// LSN at which replay starts.
     pub redo: Lsn,
-    /// The timeline of both.
+    /// Timeline of the checkpoint and the redo LSN.
     pub timeline: Timeline,
-    /// Whether a [`Kind::BackupEnd`] tells the end; else the control file's minimum recovery point
-    /// does.
+    /// Whether a [`Kind::BackupEnd`] record marks the end of the backup. Otherwise the control
+    /// file's minimum recovery point does.
     pub end_by_record: bool,
 }
 
@@ -157,25 +154,25 @@ pub struct DataDir {
     pub control: Control,
     /// `pg_wal`.
     pub wal: Wal,
-    /// History files.
+    /// Timeline history files.
     pub histories: Histories,
     /// `standby.signal`.
     pub standby_signal: bool,
     /// `backup_label`.
     pub label: Option<Label>,
-    /// Slots, by name.
+    /// Replication slots by name.
     pub slots: BTreeMap<String, Slot>,
-    /// The settings as they are in the files.
+    /// Settings in the configuration files, which a running server may not have loaded yet.
     pub conf: Settings,
-    /// The rows as they were flushed by the latest checkpoint or restartpoint, or copied.
+    /// Rows as flushed by the latest checkpoint or restartpoint, or as copied.
     pub pages: Pages,
-    /// Why it is no data directory, where a copy or a rewind was interrupted in it. Nothing stops
-    /// anybody from starting it; what comes of it is nobody's guess.
+    /// Reason why the directory is corrupt, after an interrupted copy or rewind. Nothing prevents a
+    /// server from starting on it, and the result is undefined.
     pub garbage: Option<String>,
 }
 
 impl DataDir {
-    /// `initdb`: one timeline, a checkpoint, no rows.
+    /// Simulates `initdb`: one timeline, one checkpoint, no rows.
     pub fn initdb(system_id: SystemId) -> Self {
         let mut wal = Wal::default();
         let timeline = Timeline(1);
@@ -207,7 +204,6 @@ impl DataDir {
         }
     }
 
-    /// The history of a timeline.
     pub fn history(&self, timeline: Timeline) -> History {
         self.histories.of(timeline)
     }

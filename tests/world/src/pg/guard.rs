@@ -1,8 +1,8 @@
-//! The guard of a process tree, the kernel's timer on it, and the machine that both live on.
+//! Simulated guard of a process tree, its kernel timer, and the host that both run on.
 //!
-//! Owns what the product's guard is relied on for (`src/guard`): a deadline by CLOCK_BOOTTIME after
-//! which no process of the tree is left, whoever is stopped or killed meanwhile; that its life has a
-//! number of its own; and the proof that nothing is left.
+//! Models the guarantees of the real guard: a `CLOCK_BOOTTIME` deadline after which no process of
+//! the tree is left, whichever process is stopped or killed in the meantime; a unique ID for each
+//! guard instance; and proof that all processes have exited.
 
 use std::time::Duration;
 
@@ -12,56 +12,52 @@ use quorate_types::{BootTime, GuardId};
 use super::server::Server;
 use super::stop::Tail;
 
-/// A life of the guard, with the tree that it runs.
+/// One instance of the guard, which runs one process tree.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Guard {
-    /// Which life.
     pub id: GuardId,
-    /// When the kernel kills the tree, where that was armed.
+    /// Time at which the kernel kills the tree, if the timer is armed.
     pub kill_at: Option<BootTime>,
-    /// Whether the guard's own process is there. Without it its tree is dead.
+    /// Whether the guard process exists. Its tree dies with it.
     pub alive: bool,
-    /// Whether the guard answers: it may be stopped. The kernel's timer works all the same.
+    /// Whether the guard responds to requests. The kernel timer also fires while the guard is
+    /// stopped.
     pub answers: bool,
 }
 
-/// Why the guard does not take a deadline.
+/// Reason why the guard rejects a deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// There is no tree of that guard.
     #[error("no process tree of that guard is there")]
     NoTree,
-    /// It does not answer.
     #[error("the guard does not answer")]
     NoAnswer,
-    /// The deadline that is armed is later.
     #[error("a later deadline is armed")]
     Backwards,
 }
 
-/// A machine with one server on it.
+/// A simulated machine that runs one server.
 #[derive(Debug, Clone)]
 pub struct Host {
-    /// The server.
     pub server: Server,
-    /// The guard that was started last, until it is dismissed.
+    /// The most recently started guard, until it is dismissed.
     guard: Option<Guard>,
-    /// The number of this boot.
+    /// Boot counter.
     boot: u64,
 }
 
 impl Host {
-    /// A machine where nothing runs.
+    /// Creates a host on which nothing is running.
     pub fn new(server: Server) -> Self {
         Self { server, guard: None, boot: 0 }
     }
 
-    /// The guard that was started last, until it is dismissed.
+    /// Returns the most recently started guard, unless it was dismissed.
     pub fn guard(&self) -> Option<&Guard> {
         self.guard.as_ref()
     }
 
-    /// The number of this boot: another one after a crash of the machine.
+    /// Returns the boot counter, which increases with each crash of the host.
     pub fn boot(&self) -> u64 {
         self.boot
     }
@@ -69,7 +65,7 @@ impl Host {
     /// Starts a guard, and the server under it.
     ///
     /// # Errors
-    /// A guard is there already, or the server's log says why it ends at once.
+    /// A guard already exists, or the server exits immediately with this log message.
     pub fn start(&mut self, now: BootTime, id: GuardId, started_us: i64) -> Result<(), String> {
         if self.guard.is_some() || self.server.run().is_some() {
             return Err("a process tree is there already".to_owned());
@@ -78,7 +74,7 @@ impl Host {
         self.server.start(now, started_us)
     }
 
-    /// Moves the kernel's deadline.
+    /// Arms or extends the kernel timer.
     ///
     /// # Errors
     /// See [`Refusal`].
@@ -96,14 +92,14 @@ impl Host {
         Ok(())
     }
 
-    /// When the machine has something to do next.
+    /// Returns the time of the host's next scheduled event.
     pub fn due(&self) -> Option<BootTime> {
         let running = self.server.run().is_some();
         let kill_at = self.guard.as_ref().and_then(|g| g.kill_at).filter(|_| running);
         [self.server.due(), kill_at].into_iter().flatten().min()
     }
 
-    /// Does what is due. The kernel's timer comes first.
+    /// Runs everything that is due. The kernel timer fires first.
     pub fn tick(&mut self, now: BootTime) {
         if self.is_over(now) {
             self.kill();
@@ -111,14 +107,14 @@ impl Host {
         self.server.tick(now);
     }
 
-    /// Whether the kernel's timer has expired. It kills before anything else of the machine runs,
-    /// also where that was suspended.
+    /// Checks whether the kernel timer has expired. It kills the tree before anything else on the
+    /// host runs, even after a suspend.
     pub fn is_over(&self, now: BootTime) -> bool {
         self.guard.as_ref().and_then(|g| g.kill_at).is_some_and(|at| at <= now)
     }
 
-    /// The machine goes on after it was suspended for so long. CLOCK_BOOTTIME has counted that time:
-    /// the kernel's timer is not moved by it.
+    /// Resumes the host after a suspend of length `slept`. `CLOCK_BOOTTIME` counts that time, so
+    /// the kernel timer does not move.
     pub fn woke(&mut self, slept: Duration) {
         if without(Mutant::GuardCountsMonotonic)
             && let Some(at) = self.guard.as_mut().and_then(|g| g.kill_at.as_mut())
@@ -127,12 +123,12 @@ impl Host {
         }
     }
 
-    /// Kills the tree, whatever of it is stopped.
+    /// Kills the process tree, including stopped processes.
     pub fn kill(&mut self) {
         self.server.kill_all();
     }
 
-    /// SIGKILL of the guard itself: its tree dies with it.
+    /// Sends SIGKILL to the guard itself, which also kills its tree.
     pub fn kill_guard(&mut self) {
         if let Some(guard) = &mut self.guard {
             guard.alive = false;
@@ -140,14 +136,14 @@ impl Host {
         self.kill();
     }
 
-    /// Stops the guard, or lets it go on.
+    /// Stops or continues the guard process.
     pub fn set_guard_answers(&mut self, answers: bool) {
         if let Some(guard) = &mut self.guard {
             guard.answers = answers;
         }
     }
 
-    /// Dismisses the guard of a tree of which nothing is left. Returns whether that is so.
+    /// Dismisses the guard if all processes of its tree have exited. Returns whether they have.
     pub fn dismiss(&mut self) -> bool {
         let empty = self.server.run().is_none();
         if empty {
@@ -156,7 +152,7 @@ impl Host {
         empty
     }
 
-    /// The machine goes down and comes up again: everything ends, nobody is told.
+    /// Crashes and reboots the host. All processes die, and no peer is notified.
     pub fn crash(&mut self, tail: Tail) {
         self.guard = None;
         self.boot += 1;

@@ -1,8 +1,8 @@
-//! A few servers with a network that takes no time: for tests of single rules, one call after the
-//! other.
+//! Test harness that connects a few simulated servers by a zero-latency network, for step-by-step
+//! tests of single rules.
 //!
-//! Every call returns once everything has happened that takes no time. What takes time happens with
-//! [`Harness::advance`]. Servers are known by their names, which are their addresses as well.
+//! Each call returns once all instantaneous effects have happened. Time passes only with
+//! [`Harness::advance`]. A server's name is also its address.
 
 mod calls;
 
@@ -18,27 +18,27 @@ use super::directory::DataDir;
 use super::server::Server;
 use super::stream::Wire;
 
-/// What is on its way.
+/// A message or connection close in transit.
 #[derive(Debug, Clone)]
 enum Parcel {
     Wire(Wire),
     Close,
 }
 
-/// The two ends of a connection.
+/// Names of the two servers of a connection.
 #[derive(Debug, Clone)]
 struct Ends {
     dialler: String,
     other: String,
 }
 
-/// A few servers.
+/// A set of simulated servers and the network between them.
 #[derive(Debug, Default)]
 pub struct Harness {
     now: BootTime,
     servers: BTreeMap<String, Server>,
     ends: BTreeMap<Conn, Ends>,
-    /// What is on its way, by connection and receiver.
+    /// Packets in transit, by connection and recipient.
     under_way: BTreeMap<(Conn, String), VecDeque<Parcel>>,
     cut: BTreeSet<(String, String)>,
     answers: BTreeMap<Ticket, Outcome>,
@@ -47,14 +47,14 @@ pub struct Harness {
 }
 
 impl Harness {
-    /// A harness without servers.
+    /// Creates a harness without servers.
     pub fn new() -> Self {
         Self::default()
     }
 
     // ---- servers ----
 
-    /// Adds a server without data.
+    /// Adds a server without a data directory.
     pub fn add(&mut self, name: &str) {
         let number = self.servers.len() as u32 + 1;
         self.servers.insert(name.to_owned(), Server::new(number, u64::from(number)));
@@ -66,12 +66,11 @@ impl Harness {
         self.server_mut(name).set_dir(Some(DataDir::initdb(SystemId(7))));
     }
 
-    /// A server, to look at.
     pub fn server(&self, name: &str) -> &Server {
         self.servers.get(name).unwrap_or_else(|| panic!("there is no server {name}"))
     }
 
-    /// A server, to be changed past this harness. Call [`Harness::settle`] afterwards.
+    /// Returns a server for changes that bypass the harness. Call [`Harness::settle`] afterwards.
     pub fn server_mut(&mut self, name: &str) -> &mut Server {
         self.servers.get_mut(name).unwrap_or_else(|| panic!("there is no server {name}"))
     }
@@ -80,24 +79,23 @@ impl Harness {
         self.server_mut(name).dir_mut().unwrap_or_else(|| panic!("{name} has no data directory"))
     }
 
-    /// How long a server's work takes; nothing takes time where nothing is said.
+    /// Sets how long a server's operations take. By default they take no time.
     pub fn pace(&mut self, name: &str, pace: Pace) {
         self.server_mut(name).env_mut().pace = pace;
     }
 
-    /// What servers have said that a log would hold.
+    /// Returns the log messages of all servers.
     pub fn said(&self) -> &[String] {
         &self.said
     }
 
-    /// The time.
     pub fn now(&self) -> BootTime {
         self.now
     }
 
     // ---- time and network ----
 
-    /// Lets everything happen that takes no time.
+    /// Processes events and messages until nothing more can happen without time passing.
     pub fn settle(&mut self) {
         loop {
             let names: Vec<String> = self.servers.keys().cloned().collect();
@@ -117,7 +115,7 @@ impl Harness {
         }
     }
 
-    /// Lets time pass, and everything happen that is due meanwhile.
+    /// Advances the clock by `time`, running everything that becomes due.
     pub fn advance(&mut self, time: Duration) {
         let until = self.now.plus(time);
         loop {
@@ -132,7 +130,7 @@ impl Harness {
         self.settle();
     }
 
-    /// Lets time pass until `wanted` holds, at most `limit`. Returns whether it does.
+    /// Advances the clock until the condition holds, for at most `limit`. Returns whether it holds.
     pub fn until(&mut self, limit: Duration, mut wanted: impl FnMut(&Harness) -> bool) -> bool {
         let end = self.now.plus(limit);
         self.settle();
@@ -180,7 +178,7 @@ impl Harness {
         self.under_way.entry((conn, to)).or_default().push_back(parcel);
     }
 
-    /// Delivers what was sent first of all that is not cut off. Returns whether there was anything.
+    /// Delivers the next packet on a link that is not partitioned. Returns whether there was one.
     fn deliver(&mut self) -> bool {
         let now = self.now;
         let keys: Vec<(Conn, String)> = self.under_way.keys().cloned().collect();
@@ -195,7 +193,7 @@ impl Harness {
             let Some(server) = self.servers.get_mut(&to) else { continue };
             match parcel {
                 Parcel::Wire(wire) if server.knows(conn) => server.receive(now, conn, wire),
-                // The machine answers that it knows of no such connection.
+                // The host resets the unknown connection.
                 Parcel::Wire(_) => self.server_mut(&from).closed(now, conn),
                 Parcel::Close => server.closed(now, conn),
             }
@@ -209,13 +207,13 @@ impl Harness {
         self.cut.contains(&(from.to_owned(), to.to_owned()))
     }
 
-    /// Cuts the network between two servers, in both directions: nothing is lost, nothing comes.
+    /// Partitions two servers in both directions. Packets are delayed, not lost.
     pub fn cut(&mut self, one: &str, two: &str) {
         self.cut.insert((one.to_owned(), two.to_owned()));
         self.cut.insert((two.to_owned(), one.to_owned()));
     }
 
-    /// Joins it again.
+    /// Heals the partition between two servers.
     pub fn join(&mut self, one: &str, two: &str) {
         self.cut.remove(&(one.to_owned(), two.to_owned()));
         self.cut.remove(&(two.to_owned(), one.to_owned()));

@@ -4,53 +4,50 @@ use std::collections::BTreeMap;
 
 use quorate_types::{Lsn, Timeline};
 
-/// A timeline that was left for the next one.
+/// An ancestor timeline and its switch point.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ancestor {
-    /// Which.
     pub timeline: Timeline,
-    /// The first byte that is not its own.
+    /// Switch point: the first byte that belongs to the next timeline.
     pub end: Lsn,
 }
 
 /// A timeline with its ancestors, oldest first: the content of a history file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct History {
-    /// The timeline.
     pub timeline: Timeline,
-    /// Its ancestors.
     pub ancestors: Vec<Ancestor>,
 }
 
 impl History {
-    /// That of a timeline without ancestors.
+    /// Creates the history of a timeline without ancestors.
     pub fn root(timeline: Timeline) -> Self {
         Self { timeline, ancestors: Vec::new() }
     }
 
-    /// That of a child that leaves this timeline at `end`.
+    /// Returns the history of a child timeline that forks from this one at `end`.
     pub fn child(&self, timeline: Timeline, end: Lsn) -> Self {
         let mut ancestors = self.ancestors.clone();
         ancestors.push(Ancestor { timeline: self.timeline, end });
         Self { timeline, ancestors }
     }
 
-    /// A number that was never written, as the product marks it: it names no usable parent.
+    /// Creates the placeholder that Quorate writes for a timeline ID that was never used. It names
+    /// no usable parent.
     pub fn placeholder(timeline: Timeline) -> Self {
         Self { timeline, ancestors: vec![Ancestor { timeline: Timeline(1), end: Lsn(1) }] }
     }
 
-    /// Whether it is a placeholder.
     pub fn is_placeholder(&self) -> bool {
         self.ancestors.iter().any(|a| a.end == Lsn(1))
     }
 
-    /// Where the timeline begins.
+    /// Returns the LSN at which the timeline starts.
     pub fn begin(&self) -> Lsn {
         self.ancestors.last().map_or(Lsn(0), |a| a.end)
     }
 
-    /// Each timeline with its beginning, newest first.
+    /// Iterates over the timelines with their start LSNs, newest first.
     pub fn newest_first(&self) -> impl Iterator<Item = (Timeline, Lsn)> {
         let begin = |i: usize| if i == 0 { Lsn(0) } else { self.ancestors[i - 1].end };
         let own = std::iter::once((self.timeline, self.begin()));
@@ -58,7 +55,7 @@ impl History {
         own.chain(older.map(move |(i, a)| (a.timeline, begin(i))))
     }
 
-    /// Each timeline with its beginning and its end, oldest first.
+    /// Iterates over the timelines with their start and end LSNs, oldest first.
     pub fn oldest_first(&self) -> impl Iterator<Item = (Timeline, Lsn, Lsn)> {
         let mut begin = Lsn(0);
         let own = std::iter::once((self.timeline, Lsn(u64::MAX)));
@@ -66,21 +63,21 @@ impl History {
         all.map(move |(timeline, end)| (timeline, std::mem::replace(&mut begin, end), end))
     }
 
-    /// The timeline to which the byte at `lsn` belongs (`tliOfPointInHistory`).
+    /// Returns the timeline that contains the byte at `lsn` (`tliOfPointInHistory`).
     pub fn timeline_of(&self, lsn: Lsn) -> Timeline {
         let found = self.newest_first().find(|(_, begin)| *begin <= lsn);
         found.map_or(self.timeline, |(timeline, _)| timeline)
     }
 
-    /// Where an ancestor was left, and for which timeline (`tliSwitchPoint`).
+    /// Returns the switch point of an ancestor and the timeline that follows it (`tliSwitchPoint`).
     pub fn switch_point(&self, timeline: Timeline) -> Option<(Lsn, Timeline)> {
         let i = self.ancestors.iter().position(|a| a.timeline == timeline)?;
         let next = self.ancestors.get(i + 1).map_or(self.timeline, |a| a.timeline);
         Some((self.ancestors[i].end, next))
     }
 
-    /// The last position and timeline that two histories share (`findCommonAncestorTimeline` in
-    /// pg_rewind.c); `None` where they share none.
+    /// Returns the last LSN and timeline that two histories share, if any
+    /// (`findCommonAncestorTimeline` in pg_rewind.c).
     pub fn common(&self, other: &History) -> Option<(Lsn, Timeline)> {
         let mut found = None;
         for ((timeline, begin, end), (theirs, their_begin, their_end)) in
@@ -100,42 +97,41 @@ impl History {
 pub struct Histories(BTreeMap<Timeline, History>);
 
 impl Histories {
-    /// All files.
     pub fn iter(&self) -> impl Iterator<Item = &History> {
         self.0.values()
     }
 
-    /// Whether there is a file of this timeline.
+    /// Checks whether a history file exists for `timeline`.
     pub fn has(&self, timeline: Timeline) -> bool {
         self.0.contains_key(&timeline)
     }
 
-    /// The file of this timeline.
+    /// Returns the history file of `timeline`, if it exists.
     pub fn file(&self, timeline: Timeline) -> Option<&History> {
         self.0.get(&timeline)
     }
 
-    /// The history of a timeline; without a file it has no ancestors (`readTimeLineHistory`).
+    /// Returns the history of a timeline. Without a file it has no ancestors
+    /// (`readTimeLineHistory`).
     pub fn of(&self, timeline: Timeline) -> History {
         self.0.get(&timeline).cloned().unwrap_or_else(|| History::root(timeline))
     }
 
-    /// Writes a file, over one that is there.
+    /// Writes a history file, replacing any existing one.
     pub fn put(&mut self, history: History) {
         self.0.insert(history.timeline, history);
     }
 
-    /// Removes a file.
     pub fn remove(&mut self, timeline: Timeline) {
         self.0.remove(&timeline);
     }
 
-    /// Keeps some files only.
+    /// Removes the files for which `keep` returns false.
     pub fn retain(&mut self, mut keep: impl FnMut(Timeline) -> bool) {
         self.0.retain(|timeline, _| keep(*timeline));
     }
 
-    /// The newest number that is reached from `from` without a gap (`findNewestTimeLine`).
+    /// Returns the highest timeline ID reachable from `from` without a gap (`findNewestTimeLine`).
     pub fn newest(&self, from: Timeline) -> Timeline {
         let mut newest = from;
         while self.has(Timeline(newest.0 + 1)) {

@@ -11,41 +11,40 @@ use super::server::Live;
 use super::stream::{Hello, Start, Wire};
 use super::wal::segment_start;
 
-/// How long it waits for a connection: `connect_timeout` as the product sets it.
+/// The `connect_timeout` that Quorate sets in `primary_conninfo`.
 const CONNECT: Duration = Duration::from_secs(2);
 
-/// How far a walreceiver is.
+/// Connection state of a walreceiver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReceiverState {
-    /// It has no connection yet.
+    /// Not connected yet.
     Dialling,
-    /// It is connected: the server shows it as streaming from here on.
+    /// Connected. From here on, the server reports it as streaming.
     Connected,
 }
 
-/// A walreceiver.
+/// A simulated walreceiver process.
 #[derive(Debug, Clone)]
 pub struct Receiver {
-    /// Its connection.
     pub conn: Conn,
-    /// Whom it was told to ask.
+    /// The upstream server that it was started for.
     pub upstream: Upstream,
-    /// How far it is.
     pub state: ReceiverState,
-    /// The timeline that it asked for.
+    /// The requested timeline.
     pub timeline: Timeline,
-    /// Written to here.
+    /// LSN up to which WAL is written.
     pub write: Lsn,
-    /// Flushed to here. It begins with what was replayed, whatever it is being sent.
+    /// LSN up to which WAL is flushed. Starts at the replay LSN, regardless of where streaming
+    /// starts.
     pub flush: Lsn,
-    /// How far the other side was when it last said so.
+    /// End of WAL last reported by the upstream server.
     pub primary_end: Option<Lsn>,
     conf: Arc<Settings>,
     reported: Option<(Lsn, Lsn, Lsn)>,
     heard: BootTime,
     pinged: bool,
     status_at: BootTime,
-    /// Whether it was told to end while it was stopped: whoever told it waits for that.
+    /// Whether it was told to exit while stopped. The process that asked waits for the exit.
     pub(super) told_to_end: bool,
 }
 
@@ -61,7 +60,7 @@ impl Receiver {
 }
 
 impl Live<'_> {
-    /// Starts a walreceiver for what comes at `replay` (`RequestXLogStreaming`).
+    /// Starts a walreceiver for the WAL from `replay` on (`RequestXLogStreaming`).
     pub(super) fn start_receiver(&mut self, upstream: &Upstream, timeline: Timeline, replay: Lsn) {
         let conn = self.env.conn();
         let conf = self.run.postmaster.conf.clone();
@@ -92,8 +91,8 @@ impl Live<'_> {
         self.env.out.push(Event::Dial { conn, address, hello });
     }
 
-    /// Whether the walreceiver has to end and cannot, since it is stopped. Whoever needs its end
-    /// waits for it (`ShutdownWalRcv`).
+    /// Checks whether the walreceiver must exit but cannot because it is stopped. The caller then
+    /// has to wait for it (`ShutdownWalRcv`).
     pub(super) fn awaits_receiver(&mut self) -> bool {
         let stopped = self.env_stopped().receiver;
         match self.run.receiver.as_mut().filter(|_| stopped) {
@@ -105,8 +104,8 @@ impl Live<'_> {
         }
     }
 
-    /// Ends the walreceiver. What it has written it flushes first. `tell` is whether the other side
-    /// has yet to hear of it.
+    /// Terminates the walreceiver, flushing what it has written. `notify_peer` is whether the
+    /// upstream server still has to be told.
     pub(super) fn end_receiver(&mut self, tell: bool) {
         let Some(receiver) = self.run.receiver.take() else { return };
         if tell {
@@ -115,7 +114,7 @@ impl Live<'_> {
         self.want_flush(self.run.log.written);
     }
 
-    /// Lets the walreceiver do what it can do now. Returns whether it did anything.
+    /// Runs one step of the walreceiver. Returns whether it made progress.
     pub(super) fn step_receiver(&mut self) -> bool {
         let now = self.now;
         let Some(receiver) = &mut self.run.receiver else { return false };
@@ -139,7 +138,8 @@ impl Live<'_> {
         true
     }
 
-    /// Tells the other side how far it is, if it does not know (`XLogWalRcvSendReply`).
+    /// Sends a status update upstream if the write or flush LSN has changed, or if `force` is set
+    /// (`XLogWalRcvSendReply`).
     pub(super) fn report(&mut self, force: bool, reply: bool) {
         let apply = self.run.startup.as_ref().map_or(Lsn(0), |s| s.replay);
         let now = self.now;
@@ -157,7 +157,7 @@ impl Live<'_> {
         self.env.send(receiver.conn, Wire::Reply { write, flush, apply, reply });
     }
 
-    /// Something came from the other side.
+    /// Handles a message from the upstream server.
     pub(super) fn receiver_hears(&mut self, wire: Wire) {
         let last = self.run.startup.as_ref().and_then(|s| s.last);
         let replay = self.run.startup.as_ref().map_or(Lsn(0), |s| s.replay);
@@ -233,7 +233,7 @@ impl Live<'_> {
         }
     }
 
-    /// WAL was flushed to `upto`: the walreceiver says so, and replay goes on.
+    /// Handles a completed flush up to `upto`: reports it upstream and lets replay continue.
     pub(super) fn receiver_flushed(&mut self, upto: Lsn) {
         let Some(receiver) = &mut self.run.receiver else { return };
         if receiver.write > receiver.flush {

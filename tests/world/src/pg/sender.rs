@@ -11,54 +11,51 @@ use super::server::{Live, Phase};
 use super::stream::{Hello, Start, Wire};
 use super::syncrep;
 
-/// What a walsender does.
+/// State of a walsender, as in `pg_stat_replication`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SenderState {
-    /// It has not been told what to send.
+    /// Waiting for `START_REPLICATION`.
     Startup,
-    /// It sends what was written before.
+    /// Sending older WAL to catch up.
     Catchup,
-    /// It has sent everything at least once, and goes on.
+    /// Has caught up at least once and keeps streaming.
     Streaming,
-    /// The server stops: it sends the rest.
+    /// Sending the remaining WAL during server shutdown.
     Stopping,
 }
 
-/// A walsender.
+/// A simulated walsender process.
 #[derive(Debug, Clone)]
 pub struct Sender {
-    /// Its connection.
     pub conn: Conn,
-    /// What the other side calls itself. It proves nothing.
+    /// The client's `application_name`, which is not authenticated.
     pub name: String,
-    /// The slot that it holds.
+    /// The replication slot that it holds.
     pub slot: Option<String>,
-    /// What it does.
     pub state: SenderState,
-    /// When it was begun.
     pub begun: BootTime,
-    /// The settings as it has read them last.
+    /// Settings as of this process's last reload.
     pub conf: Arc<Settings>,
-    /// Its priority as a synchronous standby, published for the others to see.
+    /// Synchronous standby priority, published to the other processes.
     pub priority: u32,
-    /// Sent to here.
+    /// LSN up to which WAL was sent.
     pub sent: Lsn,
-    /// Written there to here.
+    /// Write LSN reported by the standby.
     pub write: Lsn,
-    /// Flushed there to here.
+    /// Flush LSN reported by the standby.
     pub flush: Lsn,
-    /// Applied there to here.
+    /// Replay LSN reported by the standby.
     pub apply: Lsn,
-    /// Whether it does nothing at all: it reads neither settings nor confirmations, and what it has
-    /// published stays.
+    /// Whether the process is frozen. It then reads neither settings nor replies, and its published
+    /// state remains.
     pub stuck: bool,
-    /// Whether it got stuck behind its look at signals and settings: then it reads confirmations first when it goes on
-    /// (`WalSndLoop`).
+    /// Whether it froze after its check for signals and reloads. It then reads replies first when
+    /// it resumes (`WalSndLoop`).
     pub(super) midway: bool,
     pub(super) reload_at: Option<BootTime>,
     pub(super) orphan_ends: Option<BootTime>,
     timeline: Timeline,
-    /// Where the timeline ends that it sends, and the next one.
+    /// Switch point and next timeline, if the timeline being sent is historic.
     historic: Option<(Lsn, Timeline)>,
     cascading: bool,
     greeted: bool,
@@ -83,7 +80,8 @@ impl Sender {
 }
 
 impl Live<'_> {
-    /// The timeline that is sent, and how far it can be (`GetFlushRecPtr`, `GetStandbyFlushRecPtr`).
+    /// Returns the current timeline and the LSN up to which WAL can be sent (`GetFlushRecPtr`,
+    /// `GetStandbyFlushRecPtr`).
     fn sendable(&self) -> (Timeline, Lsn) {
         match &self.run.startup {
             Some(startup) => {
@@ -95,7 +93,7 @@ impl Live<'_> {
         }
     }
 
-    /// Somebody wants to be sent WAL.
+    /// Handles a new replication connection.
     pub(super) fn accept(&mut self, conn: Conn, hello: &Hello) {
         let why = match &self.run.phase {
             Phase::Starting { .. } | Phase::Recovering => {
@@ -163,14 +161,14 @@ impl Live<'_> {
         self.env.out.push(super::base::Event::Close { conn });
     }
 
-    /// Puts what came into the walsender's socket.
+    /// Queues a message in the walsender's socket.
     pub(super) fn sender_hears(&mut self, pid: Pid, wire: Wire) {
         if let Some(sender) = self.run.senders.get_mut(&pid) {
             sender.inbox.push_back(wire);
         }
     }
 
-    /// Ends a walsender. `tell` is whether the other side has yet to hear of it.
+    /// Removes a walsender. `notify_peer` is whether the standby still has to be told.
     pub(super) fn drop_sender(&mut self, pid: Pid, tell: bool) {
         let Some(sender) = self.run.senders.remove(&pid) else { return };
         if let Some(name) = sender.slot {
@@ -184,7 +182,7 @@ impl Live<'_> {
         }
     }
 
-    /// Its connection is gone. One that is stopped finds out when it goes on.
+    /// Handles the loss of a walsender's connection. A frozen walsender notices when it resumes.
     pub(super) fn sender_loses(&mut self, pid: Pid) {
         match self.run.senders.get_mut(&pid) {
             Some(sender) if sender.stuck => sender.lost = true,
@@ -203,7 +201,7 @@ impl Live<'_> {
         }
     }
 
-    /// Lets a walsender do what it can do now. Returns whether it did anything.
+    /// Runs one step of a walsender. Returns whether it made progress.
     pub(super) fn step_sender(&mut self, pid: Pid) -> bool {
         let now = self.now;
         let Some(sender) = self.run.senders.get_mut(&pid) else { return false };
@@ -283,9 +281,8 @@ impl Live<'_> {
         }
     }
 
-    /// `START_REPLICATION` (`StartReplication`). What is asked for is compared by positions that
-    /// were rounded down to the beginning of a segment, and by the number of the timeline alone:
-    /// who wrote it is not looked at.
+    /// Handles `START_REPLICATION` (`StartReplication`). The request is checked only by timeline ID
+    /// and by an LSN rounded down to a segment start. Which server wrote that WAL is not checked.
     fn begin_sending(&mut self, pid: Pid, start: &Start) -> Result<(), String> {
         let (current, flushed) = self.sendable();
         let Some(sender) = self.run.senders.get_mut(&pid) else { return Ok(()) };
@@ -339,7 +336,7 @@ impl Live<'_> {
         Ok(())
     }
 
-    /// Sends what there is to send.
+    /// Sends pending WAL. Returns whether it made progress.
     fn pump(&mut self, pid: Pid) -> bool {
         let (current, flushed) = self.sendable();
         let stopping = matches!(self.run.phase, Phase::Stopping(_));
@@ -348,7 +345,7 @@ impl Live<'_> {
             return false;
         }
         if sender.historic.is_none() && sender.timeline != current {
-            // It sent the end of a timeline that its own server has left.
+            // The server has switched away from the timeline being sent.
             let Some(left) = self.dir.histories.of(current).switch_point(sender.timeline) else {
                 self.drop_sender(pid, true);
                 return true;
@@ -390,8 +387,8 @@ impl Live<'_> {
         did
     }
 
-    /// Whether a walsender has nothing more to do for a server that stops: all is sent and
-    /// confirmed (`WalSndDone`).
+    /// Checks whether a walsender is finished during shutdown: all WAL is sent and acknowledged
+    /// (`WalSndDone`).
     pub(super) fn is_drained(&self, sender: &Sender) -> bool {
         let (_, flushed) = self.sendable();
         if sender.state == SenderState::Startup || sender.done {

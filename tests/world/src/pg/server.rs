@@ -1,7 +1,7 @@
-//! A server: a data directory, and the processes that run on it.
+//! The simulated PostgreSQL [`Server`]: a data directory and the processes that run on it.
 //!
-//! Owns [`Server`], what can be asked of it from outside, and the order in which its processes do
-//! what is due. What they do is in their own files.
+//! Holds the public interface, WAL flushing, and the order in which the processes are stepped. Each
+//! kind of process has its own module.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -21,61 +21,61 @@ use super::stream::Wire;
 use super::syncrep::SyncRep;
 use super::wal::{Kind, Record, Xid};
 
-/// How long what nobody waits for stays unflushed: `wal_writer_delay`.
+/// `wal_writer_delay`: how long WAL that no commit waits for stays unflushed.
 const LAZY: Span = Span::millis(200, 200);
 
-/// What a server is doing.
+/// Lifecycle phase of a running server.
 #[derive(Debug, Clone)]
 pub enum Phase {
-    /// The postmaster runs, and recovery has not begun.
+    /// The postmaster is running, but recovery has not started.
     Starting {
-        /// When it will.
+        /// Time at which recovery starts.
         until: BootTime,
     },
-    /// It recovers, and takes no connections.
+    /// In recovery and not accepting connections.
     Recovering,
-    /// A standby that can be read.
+    /// Hot standby that accepts read-only queries.
     Standby,
-    /// A primary.
     Primary,
-    /// It stops in order.
+    /// Shutting down cleanly.
     Stopping(Stopping),
 }
 
-/// The postmaster.
+/// State of the postmaster process.
 #[derive(Debug, Clone)]
 pub struct Postmaster {
-    /// Whether it is there. Without it nothing is started any more, and what runs ends in its time.
+    /// Whether the process exists. Without it no new process starts, and the others exit
+    /// eventually.
     pub alive: bool,
-    /// The settings as it has read them last: what it starts has them from the first moment.
+    /// Settings as of the last reload. New child processes inherit them.
     pub conf: Arc<Settings>,
-    /// When it was started, in microseconds since 1970.
+    /// Start time in microseconds since the Unix epoch.
     pub started_us: i64,
-    /// When it last read its settings.
+    /// Time at which the settings were last loaded.
     pub loaded_at: BootTime,
     pub(super) reload_at: Option<BootTime>,
 }
 
-/// A flush to disk that is under way.
+/// A WAL flush in progress.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Flush {
     pub upto: Lsn,
-    /// `None` while the disk hangs.
+    /// Completion time; `None` while the disk hangs.
     pub at: Option<BootTime>,
 }
 
-/// Where the log that this server writes ends: its own as a primary, what it is sent as a standby.
+/// Insert, write and flush LSNs of the server's WAL: generated WAL on a primary, received WAL on a
+/// standby.
 #[derive(Debug, Clone)]
 pub struct LogEnd {
-    /// Of which timeline.
     pub timeline: Timeline,
-    /// The last record in memory.
+    /// Last record in the WAL buffers.
     pub last: Option<Record>,
-    /// The operating system has it to here: the death of the server does not lose it.
+    /// LSN up to which WAL was written to the operating system, and so survives a server crash.
     pub written: Lsn,
-    /// The disk says that it has it to here.
+    /// LSN up to which the disk has reported WAL as flushed.
     pub flushed: Lsn,
-    /// Whether recovery has found out where the log ends: before, nothing was written to it.
+    /// Whether recovery has found the end of WAL. Nothing is written before that.
     pub(super) known: bool,
     pub(super) wanted: Lsn,
     pub(super) flush: Option<Flush>,
@@ -83,7 +83,7 @@ pub struct LogEnd {
 }
 
 impl LogEnd {
-    /// The end of what is in memory.
+    /// Returns the insert LSN: the end of WAL in memory.
     pub fn inserted(&self) -> Lsn {
         self.last.map_or(self.written, |r| r.end.max(self.written))
     }
@@ -92,67 +92,59 @@ impl LogEnd {
 /// The processes of a running server, and their shared memory.
 #[derive(Debug, Clone)]
 pub struct Run {
-    /// The postmaster.
     pub postmaster: Postmaster,
-    /// What the server is doing.
     pub phase: Phase,
-    /// Where its log ends.
     pub log: LogEnd,
-    /// The rows.
     pub pages: Pages,
-    /// Rows of commits that wait for standbys: nobody else sees them yet.
+    /// Rows of commits that wait for standbys and are not yet visible to other sessions.
     pub hidden: BTreeMap<Xid, Vec<u64>>,
-    /// What is recovered, where this is no primary: the startup process, and what of it is in
-    /// shared memory.
+    /// The startup process and its shared recovery state; `None` on a primary.
     pub startup: Option<Startup>,
-    /// Whether the startup process has ended with its postmaster. What is left of a standby stays
-    /// one: that it recovers is in shared memory.
+    /// Whether the startup process has exited after the postmaster died. The remaining processes
+    /// still act as a standby, because the recovery flag is in shared memory.
     pub(super) startup_ended: bool,
-    /// The walreceiver.
     pub receiver: Option<Receiver>,
-    /// Walsenders.
     pub senders: BTreeMap<Pid, Sender>,
-    /// Sessions.
     pub sessions: BTreeMap<Pid, Session>,
-    /// Who waits for standbys.
+    /// Wait queues of synchronous replication.
     pub sync: SyncRep,
-    /// The timeline and the position that the walreceiver has last flushed, as it is shown.
+    /// Timeline and LSN that the walreceiver last flushed, as reported through SQL.
     pub received: Option<(Timeline, Lsn)>,
-    /// What the startup process was told to follow.
+    /// The upstream server in the settings that the startup process has loaded.
     pub(super) upstream: Option<Upstream>,
-    /// Whether the last walreceiver ended with its timeline.
+    /// Whether the last walreceiver exited because it reached the end of its timeline.
     pub(super) end_of_timeline: bool,
     pub(super) checkpointer: Checkpointer,
-    /// When the rest of the processes sees that the postmaster is gone.
+    /// Time at which the auxiliary processes notice that the postmaster has died.
     pub(super) orphan_ends: Option<BootTime>,
 }
 
-/// What would come back if a disk that lies lost what it has said to have.
+/// What a disk that ignores fsync has really persisted. A host crash reverts to this state.
 #[derive(Debug, Clone)]
 pub(super) struct Shadow {
-    /// The log that it really has.
+    /// Timeline of the WAL that is really persisted.
     pub timeline: Timeline,
     pub end: Lsn,
-    /// The control file and the rows that it really has, where they have changed since.
+    /// The control file and rows that are really persisted, if they have changed since.
     pub files: Option<Box<(Control, Pages)>>,
 }
 
-/// The end of a log of which a disk that lies has lost nothing yet.
+/// Sentinel end LSN: a disk that ignores fsync has not put any WAL at risk yet.
 pub(super) const NOTHING: Lsn = Lsn(u64::MAX);
 
-/// A server.
+/// A simulated PostgreSQL server.
 #[derive(Debug, Clone)]
 pub struct Server {
     pub(super) env: Env,
     pub(super) dir: Option<DataDir>,
     pub(super) run: Option<Run>,
     pub(super) stopped: Stopped,
-    /// What came while every process was stopped; `None` is the end of the connection.
+    /// Messages that arrived while all processes were stopped; `None` is a connection close.
     pub(super) inbox: VecDeque<(Conn, Option<Wire>)>,
     pub(super) shadow: Option<Shadow>,
 }
 
-/// A running server at a moment.
+/// Mutable view of a running server at one instant.
 pub(super) struct Live<'a> {
     pub now: BootTime,
     pub env: &'a mut Env,
@@ -167,7 +159,8 @@ impl Live<'_> {
         self.stopped
     }
 
-    /// Before the control file or the rows on disk change.
+    /// Saves the persisted control file and rows of a disk that ignores fsync. Call before they
+    /// change.
     pub(super) fn keep_shadow(&mut self) {
         if let Some(shadow) = self.shadow
             && shadow.files.is_none()
@@ -176,7 +169,7 @@ impl Live<'_> {
         }
     }
 
-    /// From here on the log grows: what a disk that lies says to have of it, it may not have.
+    /// Records the LSN from which a disk that ignores fsync may lose WAL.
     pub(super) fn begin_shadow(&mut self, timeline: Timeline, end: Lsn) {
         if let Some(shadow) = self.shadow
             && shadow.end == NOTHING
@@ -185,7 +178,7 @@ impl Live<'_> {
         }
     }
 
-    /// Writes a record into the log's buffers.
+    /// Inserts a record into the WAL buffers.
     pub(super) fn append(&mut self, kind: Kind) -> Record {
         let log = &mut self.run.log;
         let record = self.dir.wal.append(log.last.as_ref(), log.written, log.timeline, kind);
@@ -196,7 +189,7 @@ impl Live<'_> {
         record
     }
 
-    /// Has the log flushed up to `upto`.
+    /// Requests a WAL flush up to `upto`.
     pub(super) fn want_flush(&mut self, upto: Lsn) {
         let log = &mut self.run.log;
         log.wanted = log.wanted.max(upto);
@@ -222,12 +215,12 @@ impl Live<'_> {
             return Ok(true);
         }
         let Some(Flush { upto, at: Some(at) }) = log.flush else { return Ok(false) };
-        // On a standby it is the walreceiver that flushes.
+        // On a standby, the walreceiver does the flushing.
         if at > now || (self.stopped.receiver && self.run.receiver.is_some()) {
             return Ok(false);
         }
         if let Some(why) = self.env.disk.refuses() {
-            // What was not flushed may be gone: it does not try again (`data_sync_retry`).
+            // Unflushed data may be lost, so PostgreSQL does not retry (`data_sync_retry`).
             return Err(format!("PANIC: {why}"));
         }
         log.flush = None;
@@ -255,7 +248,8 @@ impl Live<'_> {
         Ok(false)
     }
 
-    /// The postmaster reads the files, and has every process read them in its own time.
+    /// Reloads the configuration in the postmaster, and schedules a reload in each child after its
+    /// own delay.
     fn reload_all(&mut self) {
         let (now, span) = (self.now, self.env.pace.reload);
         let postmaster = &mut self.run.postmaster;
@@ -272,7 +266,7 @@ impl Live<'_> {
         self.run.sessions.values_mut().for_each(|s| s.reload_at = at());
     }
 
-    /// Lets every process do what is due. An error ends the server.
+    /// Runs one step of every process. An error terminates the server.
     pub(super) fn step(&mut self) -> Result<bool, String> {
         let mut did = false;
         if !self.stopped.postmaster && self.run.postmaster.alive {
@@ -299,56 +293,56 @@ impl Live<'_> {
 }
 
 impl Server {
-    /// A server without a data directory. `number` is its own in the world; `seed` decides what is
-    /// random about it.
+    /// Creates a server without a data directory. `number` is unique within the simulation; `seed`
+    /// determines its random choices.
     pub fn new(number: u32, seed: u64) -> Self {
         let env = Env::new(number, seed);
         let (stopped, inbox) = (Stopped::default(), VecDeque::new());
         Self { env, dir: None, run: None, stopped, inbox, shadow: None }
     }
 
-    /// The data directory.
     pub fn dir(&self) -> Option<&DataDir> {
         self.dir.as_ref()
     }
 
-    /// The data directory, to be changed by hand. Not while it runs, but for settings and files.
+    /// Returns the data directory for direct changes. While the server runs, change only settings
+    /// and files.
     pub fn dir_mut(&mut self) -> Option<&mut DataDir> {
         self.dir.as_mut()
     }
 
-    /// Replaces the data directory; the server must not run.
+    /// Replaces the data directory. The server must not be running.
     pub fn set_dir(&mut self, dir: Option<DataDir>) -> Option<DataDir> {
         self.shadow = None;
         std::mem::replace(&mut self.dir, dir)
     }
 
-    /// The processes, while it runs.
+    /// Returns the server's processes, if it is running.
     pub fn run(&self) -> Option<&Run> {
         self.run.as_ref()
     }
 
-    /// Its number, pace, disk.
+    /// Returns the server's environment: number, latencies and disk behavior.
     pub fn env(&self) -> &Env {
         &self.env
     }
 
-    /// The same, to be changed. For the disk use [`Server::set_disk`].
+    /// Returns the environment for changes. For the disk, use [`Server::set_disk`].
     pub fn env_mut(&mut self) -> &mut Env {
         &mut self.env
     }
 
-    /// What it has told since the last time.
+    /// Takes the events emitted since the last call.
     pub fn take_events(&mut self) -> Vec<Event> {
         std::mem::take(&mut self.env.out)
     }
 
-    /// What of it is stopped.
+    /// Returns which processes are stopped.
     pub fn stopped(&self) -> Stopped {
         self.stopped
     }
 
-    /// Stops processes with SIGSTOP, or lets them go on.
+    /// Stops or continues processes, like SIGSTOP and SIGCONT.
     pub fn set_stopped(&mut self, now: BootTime, stopped: Stopped) {
         if self.run.is_none() {
             return;
@@ -361,7 +355,7 @@ impl Server {
                 }
             });
         }
-        // What still finds nobody who reads it goes back to the end, in the same order.
+        // Messages whose recipient is still stopped are queued again, in the same order.
         for (conn, wire) in std::mem::take(&mut self.inbox) {
             match wire {
                 Some(wire) => self.receive(now, conn, wire),
@@ -371,7 +365,6 @@ impl Server {
         self.tick(now);
     }
 
-    /// Changes how the disk behaves.
     pub fn set_disk(&mut self, now: BootTime, disk: Disk) {
         let before = std::mem::replace(&mut self.env.disk, disk);
         if disk.lies && !before.lies {
@@ -395,10 +388,10 @@ impl Server {
         Some(Live { now, env, dir: dir.as_mut()?, run: run.as_mut()?, stopped, shadow })
     }
 
-    /// Starts the postmaster, with the settings that are in the files.
+    /// Starts the postmaster with the settings in the configuration files.
     ///
     /// # Errors
-    /// Why it ends at once, as its log would say.
+    /// The log message of a server that exits immediately.
     pub fn start(&mut self, now: BootTime, started_us: i64) -> Result<(), String> {
         if self.run.is_some() {
             return Err("FATAL: pre-existing shared memory block is still in use".to_owned());
@@ -460,7 +453,7 @@ impl Server {
         Ok(())
     }
 
-    /// When something is due next, if nothing happens before.
+    /// Returns the time of the next scheduled event, assuming no input before then.
     pub fn due(&self) -> Option<BootTime> {
         let run = self.run.as_ref()?;
         if self.stopped.all {
@@ -471,10 +464,10 @@ impl Server {
             Phase::Starting { until } if postmaster => Some(until),
             _ => None,
         };
-        // A server that stops replays nothing any more, nor one whose startup process has ended.
+        // Replay has ended if the server is shutting down or its startup process has exited.
         let stops = matches!(run.phase, Phase::Stopping(_)) || run.startup_ended;
         let primary = run.startup.is_none();
-        // The rest waits for sessions and walsenders to end.
+        // The auxiliary processes wait for sessions and walsenders to exit.
         let alone = run.sessions.is_empty() && run.senders.is_empty();
         let held = self.stopped.receiver && run.receiver.is_some();
         let awaits = run.receiver.as_ref().is_some_and(|r| r.told_to_end);
@@ -495,7 +488,7 @@ impl Server {
         times.into_iter().flatten().min()
     }
 
-    /// Does everything that is due at `now`.
+    /// Runs everything that is due at `now`.
     pub fn tick(&mut self, now: BootTime) {
         while !self.stopped.all {
             let Some(mut live) = self.live(now) else { return };
@@ -512,7 +505,7 @@ impl Server {
         }
     }
 
-    /// Something happens to the running server; then it does what follows from that.
+    /// Applies `act` to the running server, then runs whatever has become due.
     pub(super) fn with<T>(
         &mut self,
         now: BootTime,
@@ -523,8 +516,8 @@ impl Server {
         done
     }
 
-    /// Every process is gone at once. What the log had in its buffers is lost. `silent` is whether
-    /// nobody is told, since the machine itself is gone.
+    /// Terminates all processes at once, losing the WAL buffers. With `silent`, peers are not
+    /// notified, because the host itself is down.
     pub(super) fn end(&mut self, how: &str, silent: bool) {
         let Some(run) = self.run.take() else { return };
         self.stopped = Stopped::default();

@@ -1,4 +1,4 @@
-//! Client sessions: one backend each.
+//! Client sessions of a simulated server, each served by one backend.
 
 use std::sync::Arc;
 
@@ -10,58 +10,53 @@ use super::server::{Live, Phase};
 use super::syncrep::Mode;
 use super::wal::{Kind, Xid};
 
-/// What a backend does.
+/// Current activity of a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Doing {
-    /// It waits for its client.
+    /// Waiting for a command from its client.
     Idle,
-    /// It has written a commit, and has it flushed.
+    /// Has written a commit record and waits for the local flush.
     Flushing {
-        /// Whom to answer.
+        /// The request to answer.
         ticket: Ticket,
-        /// The transaction.
         xid: Option<Xid>,
-        /// The end of its commit.
+        /// End LSN of the commit record.
         end: Lsn,
     },
-    /// It waits for standbys.
+    /// Waiting for synchronous standbys.
     Waiting {
-        /// Whom to answer.
+        /// The request to answer.
         ticket: Ticket,
-        /// The transaction.
         xid: Option<Xid>,
-        /// Until they have this.
+        /// LSN that the standbys must acknowledge.
         lsn: Lsn,
     },
 }
 
-/// A session.
+/// A client session and its backend.
 #[derive(Debug, Clone)]
 pub struct Session {
-    /// What the client calls itself.
+    /// The client's `application_name`.
     pub name: String,
-    /// When it was begun.
     pub begun: BootTime,
-    /// The settings as it has read them last.
+    /// Settings as of this backend's last reload.
     pub conf: Arc<Settings>,
-    /// Its `synchronous_commit`.
     pub level: Level,
-    /// Its own `default_transaction_read_only`, where it has set one.
+    /// Session-level `default_transaction_read_only`, if set.
     pub read_only: Option<bool>,
-    /// What it does.
     pub doing: Doing,
-    /// Whether it is stopped, as by SIGSTOP.
+    /// Whether the backend is stopped, as by SIGSTOP.
     pub frozen: bool,
-    /// What it was sent while it was stopped.
+    /// Write request that arrived while the backend was stopped.
     sent: Option<(u64, Ticket)>,
-    /// Whether its postmaster was gone when it was sent that: it sees that first.
+    /// Whether the postmaster was already dead when that request arrived. The backend then notices
+    /// the death first.
     sent_late: bool,
-    /// Whether it was told to give its wait up while it was stopped.
+    /// Whether a cancel request arrived while the backend was stopped.
     cancelled: bool,
-    /// Whether its wait is over, and it has not seen that yet.
+    /// Whether its wait was released without the backend having noticed yet.
     woken: bool,
     xid: Option<Xid>,
-    /// Whether it was told to end.
     ended: bool,
     pub(super) reload_at: Option<BootTime>,
     pub(super) orphan_ends: Option<BootTime>,
@@ -84,7 +79,7 @@ impl Session {
 }
 
 impl Live<'_> {
-    /// A client connects. Sessions of a standby can read.
+    /// Opens a client session. On a standby it is read-only.
     pub(super) fn open_session(&mut self, name: &str) -> Result<Pid, Refused> {
         if self.env_stopped().postmaster || self.env_stopped().all {
             return Err(Refused::Silent);
@@ -127,7 +122,7 @@ impl Live<'_> {
         if session.doing == Doing::Idle { Ok(session) } else { Err(Refused::Busy) }
     }
 
-    /// `INSERT`, within a transaction that it begins where there is none.
+    /// Runs `INSERT`, starting a transaction if none is open.
     pub(super) fn insert(&mut self, pid: Pid, value: u64) -> Result<(), Refused> {
         let recovering = self.run.startup.is_some();
         let next = self.run.pages.next_xid();
@@ -149,7 +144,7 @@ impl Live<'_> {
         Ok(())
     }
 
-    /// `COMMIT`: answered later, by its ticket.
+    /// Runs `COMMIT`. The outcome is reported later under `ticket`.
     pub(super) fn commit(&mut self, pid: Pid, ticket: Ticket) -> Result<(), Refused> {
         let session = self.idle(pid)?;
         let level = session.level;
@@ -168,8 +163,8 @@ impl Live<'_> {
         Ok(())
     }
 
-    /// `pg_logical_emit_message(true, ...)`: a commit without rows, answered by its ticket. Returns
-    /// its end.
+    /// Runs `pg_logical_emit_message(true, ...)`: a commit without rows, whose outcome is reported
+    /// under `ticket`. Returns its end LSN.
     pub(super) fn emit(&mut self, pid: Pid, ticket: Ticket) -> Result<Lsn, Refused> {
         if self.run.startup.is_some() {
             return Err(Refused::ReadOnly);
@@ -187,7 +182,7 @@ impl Live<'_> {
         self.want_flush(end);
     }
 
-    /// WAL was flushed: whoever waited for that goes on to wait for standbys.
+    /// Moves sessions whose commits are now flushed on to waiting for standbys.
     pub(super) fn sessions_flushed(&mut self) {
         let flushed = self.run.log.flushed;
         let ready = |(pid, s): (&Pid, &Session)| match s.doing {
@@ -228,9 +223,9 @@ impl Live<'_> {
         }
     }
 
-    /// Stops a backend, or lets it go on. First it sees that it was released, then that it was
-    /// told to give its wait up or to end. What it was sent meanwhile it does, also where its
-    /// postmaster has gone since: it sees that where it waits.
+    /// Stops or continues a backend. On continuing, it first notices a release, then a cancel or
+    /// terminate request. It executes a write that arrived meanwhile even if the postmaster has
+    /// died since, because it notices that only when it waits.
     pub(super) fn freeze_session(&mut self, pid: Pid, frozen: bool) {
         let Some(session) = self.run.sessions.get_mut(&pid) else { return };
         session.frozen = frozen;
@@ -258,7 +253,7 @@ impl Live<'_> {
         }
     }
 
-    /// A commit waits no more: it is visible, and its client is told.
+    /// Completes a waiting commit: makes it visible and acknowledges it to the client.
     pub(super) fn released(&mut self, pid: Pid) {
         let Some(session) = self.run.sessions.get_mut(&pid) else { return };
         if session.frozen {
@@ -278,7 +273,8 @@ impl Live<'_> {
         }
     }
 
-    /// A wait is given up. The commit is visible here from now on, whatever the standbys have.
+    /// Aborts the wait for standbys. The commit becomes visible locally, whether or not any standby
+    /// has it.
     fn give_up_wait(&mut self, pid: Pid) {
         self.run.sync.leave(pid);
         let Some(session) = self.run.sessions.get(&pid) else { return };
@@ -290,7 +286,7 @@ impl Live<'_> {
         }
     }
 
-    /// `pg_cancel_backend`: a wait for standbys ends with a warning, and as a success.
+    /// `pg_cancel_backend`: a commit that waits for standbys succeeds with a warning.
     pub(super) fn cancel(&mut self, pid: Pid) -> bool {
         let Some(session) = self.run.sessions.get_mut(&pid) else { return false };
         if session.frozen {
@@ -306,7 +302,7 @@ impl Live<'_> {
         true
     }
 
-    /// `pg_terminate_backend`: what it has written to the log stays.
+    /// `pg_terminate_backend`: WAL that the backend has written remains.
     pub(super) fn terminate(&mut self, pid: Pid) -> bool {
         let Some(session) = self.run.sessions.get_mut(&pid) else { return false };
         match session.doing {
@@ -322,8 +318,8 @@ impl Live<'_> {
         true
     }
 
-    /// A session ends by the server's will: an open transaction is gone, and its client is not
-    /// answered any more.
+    /// Closes a session from the server side. An open transaction is aborted, and a pending request
+    /// gets no reply.
     pub(super) fn close_session(&mut self, pid: Pid) {
         let Some(session) = self.run.sessions.remove(&pid) else { return };
         if let Some(xid) = session.xid {
@@ -335,7 +331,7 @@ impl Live<'_> {
         self.env.out.push(Event::SessionEnded { session: pid });
     }
 
-    /// A client goes.
+    /// Handles a client's disconnect.
     pub(super) fn disconnect(&mut self, pid: Pid) {
         // A backend that waits for standbys does not notice that its client has gone.
         let waits = self.run.sessions.get(&pid).is_some_and(|s| s.doing != Doing::Idle);
@@ -346,7 +342,7 @@ impl Live<'_> {
         }
     }
 
-    /// Lets a backend do what it can do now. Returns whether it did anything.
+    /// Runs one step of a backend. Returns whether it made progress.
     pub(super) fn step_session(&mut self, pid: Pid) -> bool {
         let now = self.now;
         let flushed = self.run.log.flushed;
@@ -362,7 +358,7 @@ impl Live<'_> {
         }
         let orphan = session.orphan_ends.is_some_and(|at| at <= now || waits);
         if orphan && !flushing {
-            // It sees that its postmaster is gone.
+            // The backend notices that the postmaster has died.
             self.give_up_wait(pid);
             self.close_session(pid);
             return true;

@@ -1,7 +1,7 @@
-//! Recovery: the startup process (PostgreSQL's xlogrecovery.c and xlog.c).
+//! The startup process: crash and archive recovery (PostgreSQL's xlogrecovery.c and xlog.c).
 //!
-//! Replays what is there, follows a primary, looks for newer timelines, and ends recovery where the
-//! server is promoted.
+//! Replays local WAL, streams from a primary, looks for newer timelines, and ends recovery on
+//! promotion.
 
 use std::collections::VecDeque;
 
@@ -14,30 +14,29 @@ use super::history::History;
 use super::server::{Live, Phase};
 use super::wal::{Kind, Record};
 
-/// Where the startup process looks for WAL.
+/// Where the startup process reads WAL from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Source {
-    /// In `pg_wal`.
+    /// From `pg_wal`.
     Local,
     /// From a walreceiver.
     Stream,
-    /// It found none, and looks again then (`RecoveryRetrieveRetryInterval`).
-    Sleeping {
-        /// When.
-        until: BootTime,
+    /// No WAL was found; sleeping before a retry (`RecoveryRetrieveRetryInterval`).
+    Sleeping { until: BootTime },
+}
+
+/// Progress of a promotion.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Promotion {
+    Asked,
+    /// Recovery has ended and the new timeline's history file is written. The server opens at `at`.
+    Ending {
+        at: BootTime,
+        timeline: Timeline,
     },
 }
 
-/// How far a promotion is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Promotion {
-    /// It was asked for.
-    Asked,
-    /// Recovery has ended; the new timeline's history is written then.
-    Ending { at: BootTime, timeline: Timeline },
-}
-
-/// The checkpoint that was replayed last: a restartpoint can be made of it.
+/// The last replayed checkpoint, from which a restartpoint can be made.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Replayed {
     pub start: Lsn,
@@ -45,31 +44,30 @@ pub(super) struct Replayed {
     pub timeline: Timeline,
 }
 
-/// The startup process.
+/// State of the startup process.
 #[derive(Debug, Clone)]
 pub struct Startup {
-    /// The timeline that it means to reach (`recoveryTargetTLI`).
+    /// Recovery target timeline (`recoveryTargetTLI`).
     pub target: Timeline,
-    /// The timeline of what was replayed last.
+    /// Timeline of the last replayed record.
     pub replay_timeline: Timeline,
-    /// Everything before this was replayed.
+    /// LSN up to which WAL is replayed.
     pub replay: Lsn,
     /// The last record replayed.
     pub last: Option<Record>,
-    /// Whether the rows make sense, so that they may be read.
+    /// Whether recovery has reached a consistent state, so that queries may run.
     pub consistent: bool,
-    /// Where it looks.
     pub source: Source,
-    /// Whether it replays nothing (`pg_wal_replay_pause`, or a session that is in its way).
+    /// Whether replay is paused, by `pg_wal_replay_pause` or by a conflicting session.
     pub paused: bool,
     pub(super) standby: bool,
-    /// Whether it recovers as a standby: at first it may be in crash recovery.
+    /// Whether it is in archive recovery. A standby may start in crash recovery.
     pub(super) archive: bool,
     pub(super) expected: History,
     pub(super) checkpoint: Option<Replayed>,
     pub(super) promotion: Option<Promotion>,
     pub(super) promoted: Option<Ticket>,
-    /// What has been flushed and is replayed at a time.
+    /// Flushed WAL awaiting replay: when it is due, and up to which LSN.
     arrivals: VecDeque<(BootTime, Lsn)>,
     pub(super) conf_reload_at: Option<BootTime>,
 }
@@ -80,7 +78,7 @@ impl Startup {
             return Some(at);
         }
         let sleep = match self.source {
-            // One that is paused does not wake for what it could not replay.
+            // While paused it could not replay anything, so it does not wake up.
             Source::Sleeping { until } if !self.paused || self.promotion.is_some() => Some(until),
             _ => None,
         };
@@ -90,7 +88,7 @@ impl Startup {
 }
 
 impl Live<'_> {
-    /// Begins recovery. An error ends the server.
+    /// Starts recovery. An error terminates the server.
     pub(super) fn begin_recovery(&mut self) -> Result<(), String> {
         if let Some(why) = self.env.disk.refuses() {
             return Err(format!("FATAL: could not write lock file \"postmaster.pid\": {why}"));
@@ -167,7 +165,8 @@ impl Live<'_> {
         Ok(())
     }
 
-    /// What is in `pg_wal` ends where replay does: what follows is not valid, and is written over.
+    /// Sets the end of WAL to the replay LSN. Anything after it in `pg_wal` is invalid and will be
+    /// overwritten.
     fn note_log_end(&mut self) {
         let Some(startup) = &self.run.startup else { return };
         let log = &mut self.run.log;
@@ -178,8 +177,8 @@ impl Live<'_> {
         self.begin_shadow(timeline, end);
     }
 
-    /// The end of crash recovery of a server without `standby.signal`: it opens on the timeline
-    /// that it had, with every commit that it finds, whoever confirmed it.
+    /// Finishes crash recovery of a server without `standby.signal`. It opens on its old timeline
+    /// with every commit that it finds, whether or not a standby acknowledged it.
     fn open_after_crash(&mut self) -> Result<(), String> {
         self.end_of_wal_is_enough()?;
         let Some(startup) = self.run.startup.take() else { return Ok(()) };
@@ -193,7 +192,7 @@ impl Live<'_> {
         Ok(())
     }
 
-    /// From here on this server writes the log, behind `last`.
+    /// Makes this server the writer of WAL, continuing after `last`.
     fn take_log(&mut self, last: Option<Record>, timeline: Timeline, end: Lsn) {
         self.dir.wal.cut(timeline, end);
         let log = &mut self.run.log;
@@ -217,7 +216,7 @@ impl Live<'_> {
         Ok(())
     }
 
-    /// Replays what is in `pg_wal`, and enters archive recovery where that is to follow.
+    /// Replays the WAL in `pg_wal`, then switches to archive recovery if this is a standby.
     fn replay_local(&mut self) -> Result<(), String> {
         self.replay_to(Lsn(u64::MAX))?;
         let Some(startup) = &mut self.run.startup else { return Ok(()) };
@@ -234,13 +233,13 @@ impl Live<'_> {
         Ok(())
     }
 
-    /// Replays records that end at `upto` or before, as long as there are valid ones.
+    /// Replays valid records that end at or before `upto`.
     fn replay_to(&mut self, upto: Lsn) -> Result<(), String> {
         loop {
             let Some(startup) = &mut self.run.startup else { return Ok(()) };
             let oldest = startup.last.map_or(Timeline(0), |r| r.timeline);
             let read = self.dir.wal.read(&startup.expected, oldest, startup.replay);
-            // A record says where the one before it begins: one that followed another is invalid.
+            // A record is valid only if its `xl_prev` points to the record just replayed.
             let follows = |r: &&Record| startup.last.is_none_or(|last| last.start == r.prev);
             let Some(record) = read.filter(follows).filter(|r| r.end <= upto).copied() else {
                 return Ok(());
@@ -283,7 +282,7 @@ impl Live<'_> {
         }
     }
 
-    /// Opens for reading once the rows make sense (`CheckRecoveryConsistency`).
+    /// Opens for read-only queries once recovery is consistent (`CheckRecoveryConsistency`).
     fn check_consistency(&mut self) {
         let Some(startup) = &self.run.startup else { return };
         let control = &self.dir.control;
@@ -304,7 +303,7 @@ impl Live<'_> {
         }
     }
 
-    /// WAL up to `upto` was flushed by the walreceiver: it is replayed in its time.
+    /// Schedules the replay of WAL that the walreceiver has flushed up to `upto`.
     pub(super) fn arrived(&mut self, upto: Lsn) {
         let delay = self.run.postmaster.conf.apply_delay;
         let at = self.env.after(self.now, self.env.pace.apply).plus(delay);
@@ -313,7 +312,7 @@ impl Live<'_> {
         startup.arrivals.push_back((at, upto));
     }
 
-    /// Asks for a promotion (`pg_promote`).
+    /// Requests a promotion (`pg_promote`).
     pub(super) fn ask_promotion(&mut self, ticket: Option<Ticket>) -> Result<(), Refused> {
         let Some(startup) = &mut self.run.startup else { return Err(Refused::NotInRecovery) };
         startup.promotion.get_or_insert(Promotion::Asked);
@@ -321,8 +320,8 @@ impl Live<'_> {
         Ok(())
     }
 
-    /// Lets the startup process do what it can do now. Returns whether it did anything; an error
-    /// ends the server.
+    /// Runs one step of the startup process. Returns whether it made progress; an error terminates
+    /// the server.
     pub(super) fn step_startup(&mut self) -> Result<bool, String> {
         let now = self.now;
         if matches!(self.run.phase, Phase::Stopping(_) | Phase::Starting { .. })
@@ -387,7 +386,7 @@ impl Live<'_> {
         let now = self.now;
         let Some(startup) = &mut self.run.startup else { return Ok(false) };
         if startup.promotion.is_some() || self.run.receiver.is_none() {
-            // What has come is in `pg_wal`, and is replayed from there.
+            // WAL received so far is in `pg_wal` and is replayed from there.
             if startup.promotion.is_none() && !self.run.end_of_timeline {
                 self.replay_local()?;
                 self.found_nothing();
@@ -411,14 +410,14 @@ impl Live<'_> {
         self.check_consistency();
         let Some(startup) = &self.run.startup else { return Ok(true) };
         if startup.replay < upto && self.reads_garbage(upto) {
-            // What was sent is not the continuation of what was replayed.
+            // The received WAL does not continue the replayed WAL.
             self.env.say("invalid record: the walreceiver is ended");
             self.end_receiver(true);
         }
         Ok(true)
     }
 
-    /// Whether there is WAL up to `upto` behind what was replayed that is no valid continuation.
+    /// Checks whether the WAL between the replay LSN and `upto` is not a valid continuation.
     fn reads_garbage(&self, upto: Lsn) -> bool {
         let Some(startup) = &self.run.startup else { return false };
         let oldest = startup.last.map_or(Timeline(0), |r| r.timeline);
@@ -429,7 +428,7 @@ impl Live<'_> {
         }
     }
 
-    /// There is no WAL anywhere: it looks for newer timelines, and sleeps.
+    /// Handles the end of available WAL: looks for a newer timeline, and otherwise sleeps.
     fn found_nothing(&mut self) {
         if self.rescan() {
             return;
@@ -442,9 +441,8 @@ impl Live<'_> {
         }
     }
 
-    /// Looks for a newer timeline than the one that it means to reach, and takes it where that is a
-    /// child of this one which was not left before what was replayed (`rescanLatestTimeLine`).
-    /// Returns whether it did.
+    /// Switches to a newer target timeline if it descends from the current target and did not fork
+    /// off before the replay LSN (`rescanLatestTimeLine`). Returns whether it switched.
     fn rescan(&mut self) -> bool {
         let Some(startup) = &mut self.run.startup else { return false };
         let newest = self.dir.histories.newest(startup.target);
@@ -472,7 +470,7 @@ impl Live<'_> {
         true
     }
 
-    /// The settings were read anew: another upstream needs another walreceiver
+    /// Applies reloaded settings. A changed upstream restarts the walreceiver
     /// (`StartupRequestWalReceiverRestart`).
     fn reread_upstream(&mut self) {
         let conf = self.run.postmaster.conf.clone();
@@ -497,14 +495,14 @@ impl Live<'_> {
         }
     }
 
-    /// All WAL is replayed, and a promotion was asked for: the new timeline gets the number after
-    /// the newest one for which there is a history file, and its own history.
+    /// Ends recovery once all WAL is replayed and a promotion was requested. The new timeline gets
+    /// the ID after the newest history file, and a history file of its own.
     fn end_recovery(&mut self) -> Result<(), String> {
         self.end_of_wal_is_enough()?;
         let at = self.env.after(self.now, self.env.pace.promote);
         let Some(startup) = &mut self.run.startup else { return Ok(()) };
         let timeline = Timeline(self.dir.histories.newest(startup.target).0 + 1);
-        // Its parent is the timeline that was meant to be reached, whoever wrote its last record.
+        // The parent is the target timeline, regardless of which timeline wrote the last record.
         let history = self.dir.histories.of(startup.target).child(timeline, startup.replay);
         self.dir.histories.put(history);
         startup.promotion = Some(Promotion::Ending { at, timeline });

@@ -1,4 +1,4 @@
-//! How servers end: in order, by signals, with their machine.
+//! Shutdown and crashes of a simulated server: clean shutdown, signals and host crashes.
 
 use quorate_types::{BootTime, Lsn, Timeline};
 
@@ -8,43 +8,43 @@ use super::directory::{DataDir, State};
 use super::sender::SenderState;
 use super::server::{NOTHING, Phase, Server, Shadow};
 
-/// How a server is to stop.
+/// Shutdown mode, as in `pg_ctl stop`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// Once the clients have gone (SIGTERM).
+    /// Waits for clients to disconnect (SIGTERM).
     Smart,
-    /// At once, in order (SIGINT).
+    /// Terminates sessions and shuts down cleanly (SIGINT).
     Fast,
-    /// At once, without a checkpoint (SIGQUIT).
+    /// Exits without a checkpoint (SIGQUIT).
     Immediate,
 }
 
-/// A server that stops in order.
+/// Progress of a clean shutdown.
 #[derive(Debug, Clone)]
 pub struct Stopping {
     mode: Mode,
-    /// Whether its sessions have ended, and the last checkpoint was begun.
+    /// Whether all sessions have ended and the shutdown checkpoint has started.
     begun: bool,
-    /// Whether that was done.
+    /// Whether the shutdown checkpoint has completed.
     pub(super) checkpointed: bool,
 }
 
-/// How much of what is not surely on disk survives a crash of the machine.
+/// How much unflushed WAL survives a host crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tail {
-    /// So many records of it; the next one is torn.
+    /// Number of surviving records; the next one is torn.
     pub records: usize,
 }
 
 impl Tail {
-    /// Nothing.
+    /// No unflushed record survives.
     pub const NONE: Tail = Tail { records: 0 };
-    /// Everything.
+    /// All unflushed records survive.
     pub const ALL: Tail = Tail { records: usize::MAX };
 }
 
 impl Server {
-    /// Tells the postmaster to stop. Without effect where none runs.
+    /// Requests a shutdown. Has no effect if no postmaster is running.
     pub fn stop(&mut self, now: BootTime, mode: Mode) {
         let Some(run) = &mut self.run else { return };
         if !run.postmaster.alive || self.stopped.all || self.stopped.postmaster {
@@ -54,8 +54,8 @@ impl Server {
             return self.end("received immediate shutdown request", false);
         }
         match &mut run.phase {
-            // The startup process ends before it has read anything (`StartupProcShutdownHandler`),
-            // and there is no checkpointer yet that could write where recovery is to begin.
+            // The startup process exits before it has read anything (`StartupProcShutdownHandler`),
+            // and no checkpointer exists yet that could record where recovery should start.
             Phase::Starting { .. } => return self.end("the database system is shut down", false),
             Phase::Stopping(stopping) => stopping.mode = mode,
             phase => *phase = Phase::Stopping(Stopping { mode, begun: false, checkpointed: false }),
@@ -63,7 +63,7 @@ impl Server {
         self.tick(now);
     }
 
-    /// Goes on with a stop, and with the end of orphans. Returns whether anything was done.
+    /// Advances a shutdown, or the exit of orphaned processes. Returns whether it made progress.
     pub(super) fn step_stop(&mut self, now: BootTime) -> bool {
         let Some(run) = &self.run else { return false };
         if !run.postmaster.alive {
@@ -81,7 +81,7 @@ impl Server {
                 live.terminate(*pid);
             }
             if !live.run.sessions.is_empty() {
-                // One that is in the middle of a flush ends after it.
+                // A backend in the middle of a flush exits after it.
                 return false;
             }
             if live.awaits_receiver() {
@@ -120,8 +120,8 @@ impl Server {
         !drained.is_empty()
     }
 
-    /// SIGKILL of the postmaster alone: backends that are busy go on until they notice, which is
-    /// where they wait for something: for a command, for standbys.
+    /// Sends SIGKILL to the postmaster only. Busy backends continue until they next wait, for a
+    /// command or for standbys, and notice its death there.
     pub fn kill_postmaster(&mut self, now: BootTime) {
         let Some(run) = &mut self.run else { return };
         if !run.postmaster.alive {
@@ -131,7 +131,7 @@ impl Server {
         let (dice, span) = (&mut self.env.dice, self.env.pace.orphan);
         let mut ends = || Some(now.plus(dice.within(span)));
         run.sessions.values_mut().for_each(|s| s.orphan_ends = ends());
-        // All others wait for something most of the time, and see it where they wait.
+        // The other processes are waiting most of the time, so they notice immediately.
         run.senders.values_mut().for_each(|s| s.orphan_ends = Some(now));
         run.orphan_ends = Some(now);
         let how = "the postmaster was killed".to_owned();
@@ -139,8 +139,8 @@ impl Server {
         self.tick(now);
     }
 
-    /// Whether a process is stopped that would end with the others, and so holds the server's
-    /// shared memory.
+    /// Checks whether a stopped process that would otherwise exit keeps the server's shared memory
+    /// attached.
     pub(super) fn holds_memory(&self) -> bool {
         let stopped = self.stopped;
         let receives = self.run.as_ref().is_some_and(|run| run.receiver.is_some());
@@ -170,15 +170,15 @@ impl Server {
         false
     }
 
-    /// SIGKILL of one process that is not the postmaster: shared memory may be broken, so all end.
-    /// With `restart_after_crash` the server then opens again by itself.
+    /// Sends SIGKILL to one child process. Shared memory may be corrupt, so all processes exit.
+    /// With `restart_after_crash`, the server then restarts automatically.
     pub fn crash_backend(&mut self, now: BootTime) {
         let Some(run) = &self.run else { return };
         let again = run.postmaster.conf.restart_after_crash && run.postmaster.alive;
         let started_us = run.postmaster.started_us;
         self.end("a server process was terminated by signal 9", false);
         if again {
-            // The postmaster itself has not ended.
+            // The postmaster itself did not exit.
             self.env.out.retain(|e| !matches!(e, Event::Ended { .. } | Event::Empty));
             if let Err(why) = self.start(now, started_us) {
                 self.env.say(why);
@@ -187,13 +187,13 @@ impl Server {
         }
     }
 
-    /// SIGKILL of every process: the death of its PID namespace.
+    /// Sends SIGKILL to every process, as when the PID namespace dies.
     pub fn kill_all(&mut self) {
         self.end("every process was killed", false);
     }
 
-    /// The machine goes down: nobody is told, and what was not flushed is lost but for `tail`. What
-    /// a disk that lies has said to have flushed is lost as well.
+    /// Crashes the host without notifying peers. Unflushed WAL is lost, except for `tail`. So is
+    /// anything that a disk which ignores fsync reported as flushed.
     pub fn crash(&mut self, tail: Tail) {
         let known = self.run.as_ref().filter(|run| run.log.known);
         let at = known.map(|run| (run.log.timeline, run.log.flushed));

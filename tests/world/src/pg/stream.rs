@@ -1,90 +1,82 @@
-//! What a walreceiver and a walsender say to each other (PostgreSQL manual, section 55.4).
+//! Messages of the streaming replication protocol between walreceiver and walsender (PostgreSQL
+//! manual, section 55.4).
 //!
-//! Several messages of the real protocol are one here where nothing can come between them.
+//! Messages of the real protocol are merged here if nothing can happen between them.
 
 use quorate_types::{Lsn, SystemId, Timeline};
 
 use super::history::History;
 use super::wal::Record;
 
-/// The first words of a walreceiver.
+/// First message of a walreceiver.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hello {
-    /// What it calls itself.
+    /// The standby's `application_name`.
     pub name: String,
-    /// The timeline that it is going to ask for.
+    /// The timeline that it is going to request.
     pub timeline: Timeline,
-    /// The history files that it has.
+    /// Timelines whose history files it already has.
     pub has: Vec<Timeline>,
 }
 
-/// What it asks for.
+/// Parameters of `START_REPLICATION`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Start {
-    /// The slot that it uses.
     pub slot: Option<String>,
-    /// The timeline.
     pub timeline: Timeline,
-    /// From here on: always the beginning of a segment.
+    /// Start LSN, always at a segment boundary.
     pub from: Lsn,
-    /// Where its own log of that timeline ends, and the digest of that log. A walsender with the
-    /// same log leaves out what would be written over itself, which changes nothing.
+    /// End LSN and digest of the standby's own WAL on this timeline. A walsender with identical WAL
+    /// skips that part, since overwriting it would change nothing.
     pub have: Option<(Lsn, u64)>,
-    /// Whether it tells which rows its sessions still need (`hot_standby_feedback`).
+    /// Whether `hot_standby_feedback` is on.
     pub feedback: bool,
 }
 
-/// One message.
+/// A message on a replication connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Wire {
-    /// Walsender: who it is, with the history files that the other side lacks.
+    /// From the walsender: its identity, and the history files that the standby lacks.
     Welcome {
-        /// Whose data it has.
         system_id: SystemId,
-        /// The newest timeline of its log.
+        /// The server's current timeline.
         timeline: Timeline,
-        /// History files, from the asked timeline on.
+        /// History files, from the requested timeline on.
         histories: Vec<History>,
     },
-    /// Walreceiver: what it wants.
+    /// From the walreceiver: `START_REPLICATION`.
     Start(Start),
-    /// Walsender: it will not serve, and says why. It closes the connection.
-    Refused {
-        /// Why.
-        why: String,
-    },
-    /// Walsender: WAL.
+    /// From the walsender: an error, after which it closes the connection.
+    Refused { why: String },
+    /// From the walsender: WAL data.
     Wal {
-        /// The records, in their order.
+        /// Records in LSN order.
         records: Vec<Record>,
-        /// All before this was sent.
+        /// LSN up to which WAL has been sent.
         upto: Lsn,
-        /// Where the sender's flushed log ends.
+        /// The sender's flush LSN.
         end: Lsn,
     },
-    /// Walsender: the asked timeline ends here.
+    /// From the walsender: the requested timeline has ended.
     EndOfTimeline {
-        /// Where.
+        /// The switch point.
         at: Lsn,
-        /// The one that follows it.
+        /// The next timeline.
         next: Timeline,
     },
-    /// Walsender: it is there.
+    /// From the walsender: a keepalive.
     Keepalive {
-        /// Where its flushed log ends.
+        /// The sender's flush LSN.
         end: Lsn,
-        /// Whether it wants an answer.
+        /// Whether a reply is requested.
         reply: bool,
     },
-    /// Walreceiver: how far it is.
+    /// From the walreceiver: a standby status update.
     Reply {
-        /// Written.
         write: Lsn,
-        /// Flushed.
         flush: Lsn,
-        /// Applied.
         apply: Lsn,
-        /// Whether it wants an answer.
+        /// Whether a reply is requested.
         reply: bool,
     },
 }

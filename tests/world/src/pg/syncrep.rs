@@ -1,8 +1,8 @@
-//! Waiting for synchronous standbys, and being released (PostgreSQL's syncrep.c).
+//! Synchronous replication: wait queues of commits and their release (PostgreSQL's syncrep.c).
 //!
-//! The rule that everything here rests on: a commit is released by the walsender that gets a
-//! confirmation, which judges by its *own* loaded settings, over priorities that every other
-//! walsender has published by *its own*.
+//! The central rule: a commit is released by the walsender that receives an acknowledgment. That
+//! walsender uses its *own* loaded settings, together with the priorities that the other walsenders
+//! have published according to *their own* settings.
 
 use quorate_types::Lsn;
 
@@ -10,21 +10,19 @@ use super::base::Pid;
 use super::conf::{Level, SyncNames};
 use super::sender::{Sender, SenderState};
 
-/// What a commit waits for.
+/// What standbys must do with a commit before it is released.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// That it is written.
     Write,
-    /// That it is flushed.
     Flush,
-    /// That it is applied.
     Apply,
 }
 
 impl Mode {
     const ALL: [Mode; 3] = [Mode::Write, Mode::Flush, Mode::Apply];
 
-    /// What a level waits for; `None` where it waits for no standby.
+    /// Returns the wait mode of a `synchronous_commit` level, or `None` if it does not wait for
+    /// standbys.
     pub fn of(level: Level) -> Option<Mode> {
         match level {
             Level::Off | Level::Local => None,
@@ -35,20 +33,21 @@ impl Mode {
     }
 }
 
-/// The part of shared memory that is about it.
+/// Shared memory state of synchronous replication.
 #[derive(Debug, Clone, Default)]
 pub struct SyncRep {
-    /// Up to where commits were released, by mode. It never goes back while the server lives, and
-    /// a commit below it does not wait at all.
+    /// LSN up to which commits were released, by mode. It never decreases while the server runs,
+    /// and a commit at or below it does not wait at all.
     pub(super) released: [Lsn; 3],
-    /// Whether anybody waits at all. Only the checkpointer changes it.
+    /// Whether synchronous standbys are configured, so that commits wait. Only the checkpointer
+    /// changes it.
     pub(super) defined: bool,
-    /// Who waits, by mode: in the order of positions.
+    /// Waiting backends by mode, in LSN order.
     queues: [Vec<(Lsn, Pid)>; 3],
 }
 
 impl SyncRep {
-    /// Whether a commit at `lsn` has to wait; if so it does from now on.
+    /// Queues a commit at `lsn` if it has to wait. Returns whether it does.
     pub(super) fn join(&mut self, pid: Pid, lsn: Lsn, mode: Mode) -> bool {
         if !self.defined || lsn <= self.released[mode as usize] {
             return false;
@@ -59,20 +58,20 @@ impl SyncRep {
         true
     }
 
-    /// Gives a wait up.
+    /// Removes a backend from all wait queues.
     pub(super) fn leave(&mut self, pid: Pid) {
         for queue in &mut self.queues {
             queue.retain(|(_, p)| *p != pid);
         }
     }
 
-    /// Who waits for which position, by flush.
+    /// Iterates over the waiting backends of all modes, with the LSNs that they wait for.
     pub fn waiting(&self) -> impl Iterator<Item = (Lsn, Pid)> {
         self.queues.iter().flatten().copied()
     }
 
-    /// The checkpointer has read the settings: names are there or not. Without any, whoever waits
-    /// is released at once (`SyncRepUpdateSyncStandbysDefined`).
+    /// Records whether `synchronous_standby_names` is set, after the checkpointer has reloaded. If
+    /// it is empty, all waiters are released immediately (`SyncRepUpdateSyncStandbysDefined`).
     pub(super) fn define(&mut self, defined: bool) -> Vec<Pid> {
         if self.defined == defined {
             return Vec::new();
@@ -96,7 +95,7 @@ impl SyncRep {
     }
 }
 
-/// Positions of one walsender that counts.
+/// Priority and LSNs of a walsender that counts as synchronous.
 struct Candidate {
     pid: Pid,
     priority: u32,
@@ -109,8 +108,8 @@ fn counts(sender: &Sender) -> bool {
         && sender.flush > Lsn(0)
 }
 
-/// The walsenders that count for who goes by `names` (`SyncRepGetCandidateStandbys`). In quorum
-/// mode all of them do, else the first of them.
+/// Returns the walsenders that count as synchronous under `names` (`SyncRepGetCandidateStandbys`):
+/// all eligible ones in quorum mode, otherwise those with the highest priority.
 fn candidates<'a>(
     names: &SyncNames,
     senders: impl Iterator<Item = (&'a Pid, &'a Sender)>,
@@ -122,15 +121,15 @@ fn candidates<'a>(
     };
     let mut found: Vec<_> = senders.filter(|(_, s)| counts(s)).map(candidate).collect();
     if names.first && found.len() > names.count {
-        // Ties are broken by the place in shared memory, which is that of the older process here.
+        // Ties are broken by position in shared memory, modeled here as the older process first.
         found.sort_by_key(|c| (c.priority, c.pid));
         found.truncate(names.count);
     }
     found
 }
 
-/// What the walsender `me` releases now that it has a confirmation (`SyncRepReleaseWaiters`):
-/// returns the sessions that wait no more.
+/// Releases waiters after the walsender `me` has received an acknowledgment
+/// (`SyncRepReleaseWaiters`). Returns the released sessions.
 pub(super) fn release(
     sync: &mut SyncRep,
     me: Pid,
@@ -146,7 +145,7 @@ pub(super) fn release(
     for mode in Mode::ALL {
         let mut at: Vec<Lsn> = found.iter().map(|c| c.at[mode as usize]).collect();
         at.sort();
-        // FIRST: what the slowest of the chosen has. ANY n: the n-th newest of all.
+        // FIRST: the LSN of the slowest chosen standby. ANY n: the n-th highest LSN of all.
         let upto = if names.first { at.first() } else { at.get(at.len() - names.count) };
         woken.extend(upto.map(|upto| sync.wake(mode, *upto)).unwrap_or_default());
     }

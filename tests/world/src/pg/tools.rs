@@ -1,4 +1,5 @@
-//! Programs that work on data directories: `pg_basebackup`, `pg_rewind`, single-user mode.
+//! Simulated tools that work on data directories: `pg_basebackup`, `pg_rewind` and single-user
+//! mode.
 
 use quorate_types::{BootTime, Lsn, Timeline};
 
@@ -8,37 +9,38 @@ use super::history::History;
 use super::server::Server;
 use super::wal::{Kind, segment_start};
 
-/// A base backup that has begun.
+/// A base backup in progress.
 #[derive(Debug, Clone)]
 pub struct Backup {
     label: Label,
-    /// The timeline that the source wrote, or replayed, when it began.
+    /// Timeline that the source was writing or replaying when the backup started.
     pub timeline: Timeline,
     from_standby: bool,
 }
 
-/// How a rewind ended.
+/// Result of `pg_rewind`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Rewound {
-    /// The directory is the source's, as far as the common log; it has yet to replay.
+    /// The directory now has the source's data, and must still replay WAL from the common
+    /// checkpoint.
     Done {
-        /// Where the two parted.
+        /// LSN at which the two servers diverged.
         diverged_at: Lsn,
-        /// On which timeline.
+        /// Their last common timeline.
         timeline: Timeline,
     },
-    /// Nothing was changed: it sees no divergence.
+    /// No divergence was found, and nothing was changed.
     NotRequired,
-    /// It refused before it changed anything.
+    /// Failed before changing anything.
     Refused(String),
 }
 
 impl Server {
-    /// Begins a base backup of this server (`pg_backup_start`): of its last checkpoint, which the
-    /// caller has asked for just before where the server is a primary.
+    /// Starts a base backup (`pg_backup_start`) from the server's last checkpoint. On a primary,
+    /// the caller requests a checkpoint just before.
     ///
     /// # Errors
-    /// It takes no connections.
+    /// The server does not accept connections.
     pub fn begin_backup(&self) -> Result<Backup, Refused> {
         let (Some(dir), Some(run)) = (&self.dir, &self.run) else {
             return Err(Refused::NotRunning);
@@ -56,10 +58,11 @@ impl Server {
         Ok(Backup { label, timeline, from_standby })
     }
 
-    /// Ends it: returns the copy, which needs all WAL up to here to be consistent, and has it.
+    /// Finishes a base backup. Returns the copy, including all WAL that it needs to become
+    /// consistent.
     ///
     /// # Errors
-    /// The server was promoted meanwhile, or is gone, or WAL that is needed was removed.
+    /// The server was promoted in the meantime or is down, or required WAL was removed.
     pub fn end_backup(&mut self, now: BootTime, backup: &Backup) -> Result<DataDir, String> {
         let Some(run) = &self.run else { return Err("the connection is lost".to_owned()) };
         if backup.from_standby && run.startup.is_none() {
@@ -72,7 +75,7 @@ impl Server {
             let start = backup.label.redo;
             self.with(now, |live| {
                 let record = live.append(Kind::BackupEnd { start });
-                // It waits for no standby, and for the disk no longer than the copy takes.
+                // Does not wait for standbys, and waits for the disk no longer than the copy takes.
                 let log = &mut live.run.log;
                 log.written = log.written.max(record.end);
                 log.flushed = log.flushed.max(record.end);
@@ -95,7 +98,7 @@ impl Server {
             None => (run.log.flushed, run.log.timeline),
         };
         if let Some(startup) = &run.startup {
-            // Pages are never ahead of what the control file says, which is copied last.
+            // Pages are never ahead of the control file, which is copied last.
             copy.control.min_recovery = copy.control.min_recovery.max(startup.replay);
             copy.control.min_recovery_timeline = startup.replay_timeline;
         } else {
@@ -105,13 +108,13 @@ impl Server {
         copy.wal.remove_before(backup.label.redo);
         copy.wal.retain(|t| t <= timeline);
         copy.wal.cut(timeline, end);
-        // With the streamed WAL comes the history of its own timeline, and no other.
+        // Streamed WAL comes with the history file of its own timeline only.
         copy.histories.retain(|t| t == timeline);
         Ok(copy)
     }
 }
 
-/// A starting point for a rewind: what `pg_rewind` reads of its source.
+/// The state that `pg_rewind` reads from its source server.
 #[derive(Debug, Clone)]
 pub struct Source {
     dir: DataDir,
@@ -121,18 +124,18 @@ pub struct Source {
 }
 
 impl Server {
-    /// What `pg_rewind` finds on this server, which runs.
+    /// Captures this running server as a source for `pg_rewind`.
     ///
     /// # Errors
-    /// It takes no connections.
+    /// The server does not accept connections.
     pub fn rewind_source(&self) -> Result<Source, Refused> {
         let (Some(dir), Some(run)) = (&self.dir, &self.run) else {
             return Err(Refused::NotRunning);
         };
         self.rows()?;
         let mut dir = dir.clone();
-        // What is needed to be consistent: up to `pg_current_wal_insert_lsn()` of a primary, since
-        // pages may have what is in no file of its log yet.
+        // Consistency needs WAL up to a primary's `pg_current_wal_insert_lsn()`, because pages may
+        // contain changes that are in no WAL file yet.
         let end = run.startup.as_ref().map_or(run.log.inserted(), |s| s.replay);
         dir.wal.cut(run.log.timeline, run.log.written);
         let timeline = dir.control.timeline;
@@ -140,9 +143,9 @@ impl Server {
     }
 }
 
-/// `pg_rewind` of version 15, on a stopped directory. What it compares are the timelines of the two
-/// *control files*: a source that was promoted and has done no checkpoint since looks as if it were
-/// still on its old timeline.
+/// Simulates `pg_rewind` of version 15 on a stopped directory. It compares the timelines in the two
+/// *control files*, so a source that has not checkpointed since its promotion appears to be on its
+/// old timeline.
 pub fn rewind(target: &mut DataDir, source: &Source) -> Rewound {
     let refused = |why: &str| Rewound::Refused(why.to_owned());
     let theirs = &source.dir.control;
@@ -185,15 +188,16 @@ pub fn rewind(target: &mut DataDir, source: &Source) -> Rewound {
     Rewound::Done { diverged_at, timeline }
 }
 
-/// `pg_rewind` that was killed while it copied. The control file is what it was, since it is
-/// written last; the WAL that it names is gone, since what only the target has is removed first.
+/// Simulates a `pg_rewind` that is killed while copying. The control file is unchanged, because it
+/// is written last. The WAL that it refers to is gone, because files that only the target has are
+/// removed first.
 pub fn rewind_halfway(target: &mut DataDir, source: &Source) {
     if matches!(rewind(&mut target.clone(), source), Rewound::Done { .. }) {
         target.garbage = Some("pg_rewind was interrupted".to_owned());
     }
 }
 
-/// The last checkpoint of the target that begins before the two parted (`findLastCheckpoint`).
+/// Finds the target's last checkpoint that starts before the divergence (`findLastCheckpoint`).
 fn last_checkpoint(target: &DataDir, own: &History, before: Lsn) -> Option<Label> {
     let mut found = None;
     for (timeline, _, end) in own.oldest_first() {
@@ -209,11 +213,11 @@ fn last_checkpoint(target: &DataDir, own: &History, before: Lsn) -> Option<Label
     found
 }
 
-/// `postgres --single`: crash recovery to the end of its own log, and an orderly stop. Whatever it
-/// replays stays, also what no standby has.
+/// Simulates `postgres --single`: crash recovery to the end of local WAL, then a clean shutdown.
+/// Everything replayed is kept, including commits that no standby has.
 ///
 /// # Errors
-/// What the program says.
+/// The server's error message.
 pub fn recover_alone(dir: DataDir, now: BootTime) -> Result<DataDir, String> {
     let mut server = Server::new(u32::MAX, 0);
     let conf = dir.conf.clone();

@@ -1,4 +1,4 @@
-//! What a server shows of itself: its views and functions, in one value.
+//! Snapshot of a simulated server's status views and functions.
 
 use quorate_types::{BootTime, Lsn, Timeline};
 
@@ -8,69 +8,65 @@ use super::sender::SenderState;
 use super::server::{Phase, Run, Server};
 use super::startup::Source;
 
-/// A row of `pg_stat_replication`, with the slot.
+/// A row of `pg_stat_replication`, joined with its slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Walsender {
-    /// Its process.
     pub pid: Pid,
-    /// What the other side calls itself.
+    /// `application_name`.
     pub name: String,
-    /// The slot that it holds.
+    /// The replication slot that it holds.
     pub slot: Option<String>,
-    /// What it does.
     pub state: SenderState,
-    /// Its priority as a synchronous standby, as it computed it.
+    /// `sync_priority`, as this walsender computed it.
     pub priority: u32,
-    /// Sent to here.
+    /// `sent_lsn`.
     pub sent: Lsn,
-    /// Written there.
+    /// `write_lsn`.
     pub write: Lsn,
-    /// Flushed there.
+    /// `flush_lsn`.
     pub flush: Lsn,
-    /// Applied there.
+    /// `replay_lsn`.
     pub apply: Lsn,
-    /// When it was begun.
+    /// `backend_start`.
     pub begun: BootTime,
 }
 
-/// What a server shows.
+/// Everything that can be queried about a server's replication state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
     /// `pg_is_in_recovery()`.
     pub in_recovery: bool,
-    /// The timeline that it writes, or replays.
+    /// The timeline being written or replayed.
     pub timeline: Timeline,
-    /// Flushed to here: what a primary wrote, what a standby received or had.
+    /// Flush LSN. On a standby, the greater of the receive and replay LSNs.
     pub flushed: Lsn,
-    /// `pg_last_wal_replay_lsn()`; on a primary where its log ends.
+    /// `pg_last_wal_replay_lsn()`; on a primary, the flush LSN.
     pub replay: Lsn,
     /// `pg_last_wal_receive_lsn()`.
     pub receive: Option<Lsn>,
-    /// Whether there is a walreceiver.
     pub has_receiver: bool,
-    /// The timeline that it streams, while it is connected.
+    /// The timeline being streamed, while the walreceiver is connected.
     pub streaming: Option<Timeline>,
-    /// How far what it streams from was when it last said so.
+    /// End of WAL last reported by the upstream server.
     pub primary_end: Option<Lsn>,
-    /// Whether the startup process has found no more WAL, and waits to look again.
+    /// Whether the startup process has run out of WAL and sleeps before a retry.
     pub rests: bool,
     /// Whether replay is paused.
     pub paused: bool,
-    /// `synchronous_standby_names` as the postmaster has it.
+    /// `synchronous_standby_names` as loaded by the postmaster.
     pub synchronous: String,
-    /// `default_transaction_read_only` as the postmaster has it.
+    /// `default_transaction_read_only` as loaded by the postmaster.
     pub read_only: bool,
-    /// What the product says that it is for.
+    /// `quorate.role`.
     pub role: String,
-    /// And in which epoch.
+    /// `quorate.epoch`.
     pub epoch: u64,
-    /// Start of the postmaster, in microseconds since 1970.
+    /// Postmaster start time in microseconds since the Unix epoch.
     pub started_us: i64,
-    /// When the postmaster read its settings last.
+    /// Time at which the postmaster last loaded its settings.
     pub loaded_at: BootTime,
-    /// The commits that wait for standbys.
+    /// LSNs of the commits that wait for standbys.
     pub waiting: Vec<Lsn>,
-    /// Its walsenders.
     pub walsenders: Vec<Walsender>,
 }
 
@@ -91,10 +87,10 @@ fn walsenders(run: &Run) -> Vec<Walsender> {
 }
 
 impl Server {
-    /// What it shows to whoever asks.
+    /// Queries the server's status.
     ///
     /// # Errors
-    /// It does not run, or takes no statements now.
+    /// The server is not running or does not accept statements now.
     pub fn status(&self) -> Result<Status, Refused> {
         let run = self.run().ok_or(Refused::NotRunning)?;
         if self.stopped().all {

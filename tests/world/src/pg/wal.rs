@@ -1,8 +1,8 @@
-//! The write-ahead log of a data directory: records, by the timeline that they were written on.
+//! Simulated WAL of a data directory: records, grouped by the timeline that they were written on.
 //!
-//! A record stands for its bytes: where a server would find no valid record at a position, the
-//! model finds none. Segments matter only where PostgreSQL itself counts in segments: a standby
-//! asks for WAL from the beginning of one, and WAL is removed in whole ones.
+//! A record stands for its bytes: wherever a real server would find no valid record, the model
+//! finds none. Segments matter only where PostgreSQL itself works in segments: a standby requests
+//! WAL from a segment start, and WAL is removed in whole segments.
 
 use std::collections::BTreeMap;
 
@@ -10,62 +10,52 @@ use quorate_types::{Lsn, Timeline};
 
 use super::history::History;
 
-/// Bytes of a segment, as `initdb` makes them where nothing else is said.
+/// Default WAL segment size of `initdb`, in bytes.
 pub const SEGMENT: u64 = 16 << 20;
 
-/// Number of a transaction.
+/// Transaction ID.
 pub type Xid = u64;
 
-/// What a record says.
+/// Type and payload of a WAL record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// A row is inserted by a transaction that has not committed yet.
+    /// A row insert by a transaction that has not committed yet.
     Insert {
-        /// The transaction.
         xid: Xid,
-        /// The row.
         value: u64,
     },
-    /// A transaction commits.
     Commit {
-        /// The transaction.
         xid: Xid,
     },
-    /// A transaction gives up.
     Abort {
-        /// The transaction.
         xid: Xid,
     },
-    /// A checkpoint has been done.
+    /// A completed checkpoint.
     Checkpoint {
-        /// Recovery from it begins here.
+        /// LSN at which recovery from this checkpoint starts.
         redo: Lsn,
-        /// Whether the server stopped with it.
+        /// Whether this is a shutdown checkpoint.
         shutdown: bool,
-        /// The next transaction's number.
         next_xid: Xid,
     },
-    /// A standby was promoted: the first record of its timeline.
+    /// First record of a new timeline after a promotion.
     EndOfRecovery {
-        /// The timeline before.
         previous: Timeline,
     },
-    /// The end of a base backup that began at `start`.
+    /// End of the base backup that started at `start`.
     BackupEnd {
-        /// Its first position.
         start: Lsn,
     },
-    /// `pg_logical_emit_message`, or the list of running transactions: it changes no row.
+    /// `pg_logical_emit_message`, or the list of running transactions. Changes no rows.
     Message,
-    /// Work of no interest, of this many bytes.
+    /// Filler WAL of the given size.
     Bulk {
-        /// How many.
         bytes: u64,
     },
 }
 
 impl Kind {
-    /// Bytes that it takes in the log: about what PostgreSQL needs, without page headers.
+    /// Returns the record's size in bytes: roughly as in PostgreSQL, without page headers.
     fn bytes(self) -> u64 {
         match self {
             Kind::Insert { .. } => 64,
@@ -93,20 +83,19 @@ impl Kind {
     }
 }
 
-/// One record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Record {
-    /// Its first byte.
+    /// LSN of the first byte.
     pub start: Lsn,
-    /// The first byte behind it.
+    /// LSN just past the last byte.
     pub end: Lsn,
-    /// Where the record before it begins (`xl_prev`).
+    /// Start LSN of the previous record (`xl_prev`).
     pub prev: Lsn,
     /// The timeline that it was written on.
     pub timeline: Timeline,
-    /// What it says.
     pub kind: Kind,
-    /// A digest of this record and of all before it: equal where two logs are equal up to here.
+    /// Digest of this record and all earlier ones. It is equal where two WAL histories are equal up
+    /// to here.
     pub chain: u64,
 }
 
@@ -118,7 +107,8 @@ fn mix(chain: u64, part: u64) -> u64 {
 }
 
 impl Record {
-    /// The record that follows `last` on `timeline`; at `at` where there is none before it.
+    /// Creates the record that follows `last` on `timeline`, or that starts at `at` if there is no
+    /// previous record.
     pub fn after(last: Option<&Record>, at: Lsn, timeline: Timeline, kind: Kind) -> Record {
         let (start, prev, chain) = match last {
             Some(last) => (last.end, last.start, last.chain),
@@ -130,63 +120,62 @@ impl Record {
     }
 }
 
-/// Number of the segment that holds the byte at `lsn`.
+/// Returns the number of the segment that contains `lsn`.
 pub fn segment(lsn: Lsn) -> u64 {
     lsn.0 / SEGMENT
 }
 
-/// The first byte of the segment that holds the byte at `lsn`.
+/// Returns the start LSN of the segment that contains `lsn`.
 pub fn segment_start(lsn: Lsn) -> Lsn {
     Lsn(lsn.0 - lsn.0 % SEGMENT)
 }
 
-/// The records of one timeline, in their order. Between two there can be garbage.
+/// The records of one timeline in LSN order. There may be garbage between two records.
 #[derive(Debug, Clone, Default)]
 pub struct Log {
     records: Vec<Record>,
 }
 
 impl Log {
-    /// All records.
     pub fn records(&self) -> &[Record] {
         &self.records
     }
 
-    /// The record that begins at `lsn`.
+    /// Returns the record that starts at `lsn`.
     pub fn at(&self, lsn: Lsn) -> Option<&Record> {
         let i = self.records.partition_point(|r| r.start < lsn);
         self.records.get(i).filter(|r| r.start == lsn)
     }
 
-    /// The record that ends at `lsn`.
+    /// Returns the record that ends at `lsn`.
     pub fn ending_at(&self, lsn: Lsn) -> Option<&Record> {
         let i = self.records.partition_point(|r| r.end < lsn);
         self.records.get(i).filter(|r| r.end == lsn)
     }
 
-    /// The records that end behind `lsn`.
+    /// Returns the records that end after `lsn`.
     pub fn behind(&self, lsn: Lsn) -> &[Record] {
         let i = self.records.partition_point(|r| r.end <= lsn);
         self.records.get(i..).unwrap_or_default()
     }
 
-    /// The end of the last record.
+    /// Returns the end LSN of the last record.
     pub fn end(&self) -> Option<Lsn> {
         self.records.last().map(|r| r.end)
     }
 
-    /// Whether anything of a segment was written.
+    /// Checks whether any part of a segment was written.
     fn has_segment(&self, number: u64) -> bool {
         self.behind(Lsn(number * SEGMENT)).first().is_some_and(|r| segment(r.start) <= number)
     }
 
-    /// Whether the byte before `lsn` is of this timeline.
+    /// Checks whether this timeline contains the byte before `lsn`.
     fn has_byte_before(&self, lsn: Lsn) -> bool {
         let i = self.records.partition_point(|r| r.end < lsn);
         self.records.get(i).is_some_and(|r| r.start < lsn)
     }
 
-    /// Writes a record where it belongs, over whatever is there.
+    /// Writes a record at its LSN, replacing any overlapping records.
     fn put(&mut self, record: Record) {
         if self.end().is_none_or(|end| end <= record.start) {
             self.records.push(record);
@@ -199,7 +188,7 @@ impl Log {
         }
     }
 
-    /// Removes what ends behind `end`.
+    /// Removes the records that end after `end`.
     fn cut(&mut self, end: Lsn) {
         let keep = self.records.partition_point(|r| r.end <= end);
         self.records.truncate(keep);
@@ -210,36 +199,34 @@ impl Log {
 #[derive(Debug, Clone, Default)]
 pub struct Wal {
     logs: BTreeMap<Timeline, Log>,
-    /// WAL before this was removed.
+    /// WAL before this LSN was removed.
     oldest: Lsn,
-    /// The record that fails its checksum: its timeline and start.
+    /// Timeline and start LSN of the record that fails its checksum, if any.
     damaged: Option<(Timeline, Lsn)>,
 }
 
 impl Wal {
-    /// The log of one timeline.
     pub fn log(&self, timeline: Timeline) -> Option<&Log> {
         self.logs.get(&timeline)
     }
 
-    /// All logs.
     pub fn logs(&self) -> impl Iterator<Item = (Timeline, &Log)> {
         self.logs.iter().map(|(timeline, log)| (*timeline, log))
     }
 
-    /// WAL before this was removed.
+    /// Returns the LSN before which WAL was removed.
     pub fn oldest(&self) -> Lsn {
         self.oldest
     }
 
-    /// Writes a record, over whatever is there.
+    /// Writes a record, replacing any overlapping records.
     pub fn put(&mut self, record: Record) {
         self.damaged
             .take_if(|(timeline, start)| *timeline <= record.timeline && *start == record.start);
         self.logs.entry(record.timeline).or_default().put(record);
     }
 
-    /// Appends a record to `timeline` behind `last`, and returns it.
+    /// Appends a record to `timeline` after `last`, and returns it.
     pub fn append(
         &mut self,
         last: Option<&Record>,
@@ -252,7 +239,8 @@ impl Wal {
         record
     }
 
-    /// Removes what ends behind `end` on one timeline: it was never written, or got lost.
+    /// Removes the records of one timeline that end after `end`, because they were never written or
+    /// were lost.
     pub fn cut(&mut self, timeline: Timeline, end: Lsn) {
         if let Some(log) = self.logs.get_mut(&timeline) {
             log.cut(end);
@@ -260,7 +248,7 @@ impl Wal {
         self.logs.retain(|_, log| !log.records.is_empty());
     }
 
-    /// Overwrites what is between two positions of a timeline with zeros: a tear, or a hole.
+    /// Zeroes a range of a timeline, to simulate a torn write or a hole.
     pub fn tear(&mut self, timeline: Timeline, from: Lsn, to: Lsn) {
         if let Some(log) = self.logs.get_mut(&timeline) {
             log.records.retain(|r| r.end <= from || r.start >= to);
@@ -268,7 +256,8 @@ impl Wal {
         self.logs.retain(|_, log| !log.records.is_empty());
     }
 
-    /// Makes one of the last `records` records of the newest timeline unreadable: the oldest that begins after `after`.
+    /// Corrupts one of the last `records` records of the newest timeline: the oldest that starts
+    /// after `after`.
     pub fn damage(&mut self, after: Lsn, records: usize) {
         let Some(log) = self.logs.values().next_back() else { return };
         let last = log.records.iter().rev().take(records);
@@ -279,13 +268,13 @@ impl Wal {
         }
     }
 
-    /// Whether a complete record that fails its checksum begins at `start`.
+    /// Checks whether a complete record with a bad checksum starts at `start`.
     pub fn is_damaged_at(&self, start: Lsn) -> bool {
         self.damaged.is_some_and(|(_, at)| at == start)
     }
 
-    /// Removes what ends behind `end` on all timelines but `kept`, as a promotion does
-    /// (`RemoveNonParentXlogFiles`, and the last segment becomes a `.partial`).
+    /// Removes the records that end after `end` on all other timelines, as a promotion does
+    /// (`RemoveNonParentXlogFiles`; the last segment becomes `.partial`).
     pub fn cut_parents(&mut self, kept: Timeline, end: Lsn) {
         for (timeline, log) in &mut self.logs {
             if *timeline != kept {
@@ -295,12 +284,12 @@ impl Wal {
         self.logs.retain(|_, log| !log.records.is_empty());
     }
 
-    /// Removes whole timelines.
+    /// Removes the timelines for which `keep` returns false.
     pub fn retain(&mut self, mut keep: impl FnMut(Timeline) -> bool) {
         self.logs.retain(|timeline, _| keep(*timeline));
     }
 
-    /// Removes the segments before the one that holds `lsn`.
+    /// Removes the segments before the one that contains `lsn`.
     pub fn remove_before(&mut self, lsn: Lsn) {
         let from = segment_start(lsn);
         if from <= self.oldest {
@@ -314,13 +303,13 @@ impl Wal {
         self.logs.retain(|_, log| !log.records.is_empty());
     }
 
-    /// Whether a segment with the byte at `lsn` is there, of whatever timeline.
+    /// Checks whether any timeline has the segment that contains `lsn`.
     pub fn has_segment(&self, lsn: Lsn) -> bool {
         self.logs.values().any(|log| log.has_segment(segment(lsn)))
     }
 
-    /// The record at `lsn` that recovery along `expected` reads: of each segment it takes the
-    /// newest timeline of which there is one, but none older than what it has read last
+    /// Returns the record that recovery along `expected` reads at `lsn`. For each segment it uses
+    /// the newest timeline that has it, but none older than the one it read last
     /// (`XLogFileReadAnyTLI` in PostgreSQL's xlogrecovery.c).
     pub fn read(&self, expected: &History, oldest: Timeline, lsn: Lsn) -> Option<&Record> {
         for (timeline, begin) in expected.newest_first() {
@@ -335,22 +324,22 @@ impl Wal {
                 return log.at(lsn);
             }
             if segment(begin) == number {
-                // The first segment of a timeline begins as a copy of its parent's.
+                // The first segment of a timeline starts as a copy of its parent's.
                 return self.logs.get(&expected.timeline_of(lsn))?.at(lsn);
             }
         }
         None
     }
 
-    /// The timeline that wrote the last byte before `lsn`, judged as the product does it: the
-    /// greatest that has that byte.
+    /// Returns the timeline that wrote the last byte before `lsn`, determined as Quorate does it:
+    /// the highest timeline that has that byte.
     pub fn newest_timeline_at(&self, lsn: Lsn) -> Option<Timeline> {
         let found = self.logs.iter().rev().find(|(_, log)| log.has_byte_before(lsn));
         found.map(|(timeline, _)| *timeline)
     }
 
-    /// The records of `history` that end behind `from` and not behind `upto`, in their order, up to
-    /// the first that is missing.
+    /// Returns the records along `history` that end after `from` and at or before `upto`, in order,
+    /// stopping at the first gap.
     pub fn along(&self, history: &History, from: Lsn, upto: Lsn) -> Vec<Record> {
         let mut found: Vec<Record> = Vec::new();
         for (timeline, begin, end) in history.oldest_first() {
@@ -400,7 +389,7 @@ mod tests {
         assert_eq!(values.len(), 4);
         assert_eq!(values[1], Kind::Insert { xid: 3, value: 9 });
         assert_ne!(old[1].chain, new[0].chain);
-        // The one behind it is still there, and does not follow it.
+        // The next record is still present, but does not follow the new one.
         assert_eq!(wal.log(Timeline(1)).unwrap().at(old[2].start), Some(&old[2]));
     }
 

@@ -14,18 +14,18 @@ use super::witnesses;
 
 pub(super) const HORIZON_MS: u64 = 50_000;
 
-/// Raft leadership has left the primary's node by then.
+/// Start of the faults. Raft leadership has left the primary's node by then.
 const BEGIN_MS: u64 = 14_000;
 
 /// The kinds of plans take turns, so that six consecutive seeds cover all of them.
 const KINDS: u64 = 6;
 
-/// Three nodes with all roles, or separate controllers where a plan names them.
+/// Returns three nodes with all roles, or separate controllers for plans that target them.
 pub(super) fn topology(seed: u64) -> Topology {
     if seed % KINDS >= 4 { witnesses::topology() } else { Topology::of(3) }
 }
 
-/// Draws the faults and operations of a seed, and adjusts the settings to them.
+/// Generates the faults and operations of a seed, and adjusts the settings to them.
 pub(super) fn draw(
     seed: u64,
     rng: &mut Rng,
@@ -62,7 +62,7 @@ pub(super) fn draw(
             (outages.map(|at| Fault::at(at, outage.clone()).lasting(1100)).to_vec(), 0, 1)
         }
         kind => {
-            // A switchover makes the entries that the reverted controller forgets.
+            // A switchover creates the Raft entries that the reverted controller loses.
             let (leader, reverted, third) = (Who::Node(0), Who::Node(1), Who::Node(2));
             let acts = [
                 (at - 4000, Act::TransferLeadership { to: leader }),
@@ -75,11 +75,11 @@ pub(super) fn draw(
                 revert.lasting(rng.between(500, 2000)),
             ];
             if kind == 4 {
-                // The next failover needs its vote.
+                // The next failover needs the reverted controller's vote.
                 faults.extend([crash(at + 12_000, third), crash(at + 15_000, Who::Holder)]);
                 (faults, 2, u64::MAX)
             } else {
-                // The third lacks these entries too, and asks for votes all the time.
+                // The third controller also lacks these entries, and keeps requesting votes.
                 let links = between(leader, third, Traffic::Raft);
                 faults.extend(links.map(|links| cut(at, links).lasting(15_000)));
                 (faults, 0, u64::MAX)

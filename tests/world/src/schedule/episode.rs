@@ -1,8 +1,8 @@
-//! Draws what goes wrong in a plan.
+//! Random generation of a plan's faults and operations, by fault family.
 //!
-//! Owns the families of faults. Each seed enables a random part of them, with a random intensity
-//! (Groce and others, "Swarm testing", 2012): a run with everything at once rarely gets far enough
-//! for anything deep to happen. Imports the vocabulary, the plan and the scenes.
+//! Each seed enables a random subset of the families, with a random intensity (Groce and others,
+//! "Swarm testing", 2012). A run with every fault at once rarely gets far enough to reach deep
+//! states.
 
 use quorate_types::Tags;
 
@@ -14,7 +14,7 @@ use super::rng::Rng;
 use super::scenes::{Shape, scene};
 use super::who::{Disk, Links, Node, Processes, Traffic, Who, Wipe};
 
-/// Kinds of faults that are drawn, or not, together.
+/// A group of fault kinds that are enabled or disabled together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Family {
     Lossy,
@@ -30,35 +30,35 @@ pub(super) enum Family {
     Wipes,
     Senders,
     Operator,
-    /// Restarts, copies, pauses.
+    /// Restarts, reinitializations and pauses requested by an operator.
     Jobs,
-    /// Members that are removed and come back.
+    /// Members that are removed and added again.
     Members,
     Controllers,
     Scenes,
-    /// The controller of one node alone, which does not lead.
+    /// Faults of a single controller that is not the Raft leader.
     Follower,
 }
 
-/// How long a fault lasts at most.
+/// Maximum duration of a fault.
 const LONGEST_MS: u64 = 25_000;
-/// The first faults come after a healthy start, most of the time.
+/// Usual start of the first faults, after a healthy startup.
 pub(super) const START_MS: u64 = 8000;
-/// Tags of the member of a node.
+/// Picks random tags for the member on `node`.
 pub(super) fn tags(rng: &mut Rng, node: Node) -> Tags {
     let mut tags = Tags::default();
     match rng.below(5) {
         0 => tags.nofailover = true,
         1 => tags.nosync = true,
         2 => tags.delay_ms = rng.scale(200, 3000),
-        // Nobody follows himself.
+        // A member must not replicate from itself.
         3 => tags.replicatefrom = Some(Topology::member_name(usize::from(node != 1))),
         _ => {}
     }
     tags
 }
 
-/// A plan while it is drawn.
+/// A plan under construction.
 pub(super) struct Draw {
     pub(super) rng: Rng,
     pub(super) topology: Topology,
@@ -69,11 +69,11 @@ pub(super) struct Draw {
 }
 
 impl Draw {
-    /// Rates that clocks have from the beginning.
+    /// Picks the initial clock rate of each node.
     pub(super) fn clocks(&mut self) {
         let bound = self.settings.spec.timing.clock_error_ppm as i64;
         let beyond = self.settings.clocks == ClockClass::BeyondBound;
-        // Real clocks differ by some ppm; the worst case is at both ends of the bound.
+        // Real clocks differ by a few ppm. The worst case has clocks at both ends of the bound.
         let skewed = self.rng.percent(50) || bound > 10_000;
         for node in &mut self.topology.nodes {
             node.clock_ppm = match (skewed, beyond && self.rng.percent(40)) {
@@ -85,7 +85,7 @@ impl Draw {
         }
     }
 
-    /// Draws which families this seed has, and then episodes of them up to the horizon.
+    /// Picks the fault families of this seed, then generates episodes of them up to the horizon.
     pub(super) fn fill(&mut self, all: &[Family], of_profile: &[Shape]) {
         let chance = self.rng.between(15, 60);
         let mut families: Vec<Family> = Vec::new();
@@ -98,7 +98,7 @@ impl Draw {
         if shapes.is_empty() {
             shapes.push(*self.rng.pick(of_profile));
         }
-        // Between episodes: from a storm to what leaves time to heal.
+        // Time between episodes: from a storm of faults to enough time to recover.
         let gap = self.rng.scale(600, 12_000);
         let mut at = if self.rng.percent(85) { START_MS } else { self.rng.below(START_MS) };
         at += self.rng.below(2000);
@@ -227,7 +227,7 @@ impl Draw {
             Family::Controllers => self.controllers(at),
             Family::Scenes => {
                 let mut shape = *self.rng.pick(shapes);
-                // At most one store, and one directory, is gone in a plan.
+                // A plan wipes at most one Raft store or data directory.
                 let wipes = [Shape::StoreWiped, Shape::CopyOfLaggard, Shape::RewoundTooSoon];
                 if wipes.contains(&shape) {
                     if self.wiped > 0 {
@@ -244,16 +244,17 @@ impl Draw {
         }
     }
 
-    /// One and the same node in the whole plan, so that nobody else is ever in trouble.
+    /// Always targets the same node, so that all others stay healthy throughout the plan.
     fn follower(&mut self, at: u64) {
         let node = Who::Node(self.topology.nodes.len() - 1);
         let mut when = at;
         match self.rng.below(6) {
-            // It comes and goes: each time it has missed elections, or asked for some.
+            // The node flaps. Each time it returns, it has missed elections or started some.
             0..=2 => {
                 let directions = deaf(&mut self.rng, node, Traffic::Raft);
                 for i in 0..self.rng.between(2, 8) {
-                    // Long enough to ask for some, a moment in which it is heard, and long again.
+                    // Cut off long enough to start elections, briefly reachable, then cut off for
+                    // long again.
                     let length = match i % 2 {
                         0 => self.rng.between(700, 2500),
                         _ => self.rng.between(1500, 9000),
@@ -313,7 +314,7 @@ impl Draw {
                 let cut = 1 + self.rng.index(nodes - 1);
                 Kind::Split { left: named(&order[..cut]), right: named(&order[cut..]) }
             }
-            // One node hears both sides.
+            // One node can reach both sides.
             5 => {
                 let cut = 1 + self.rng.index(nodes - 2);
                 Kind::Split { left: named(&order[..cut]), right: named(&order[cut + 1..]) }
@@ -385,8 +386,8 @@ impl Draw {
         self.push(at, length, kind);
     }
 
-    /// At most one machine loses its data in a plan: losing two may lose every copy of what was
-    /// acknowledged, and nothing could be asked of such a run.
+    /// At most one machine loses its data in a plan. Losing two could destroy every copy of an
+    /// acknowledged commit, and such a run would guarantee nothing.
     fn wipe(&mut self, at: u64, length: u64) {
         if self.wiped > 0 {
             return self.push(at, length, Kind::CrashMachine { node: Who::Standby(0), torn: true });
@@ -415,7 +416,7 @@ impl Draw {
             }
             _ => Act::RestartDaemon { node: self.who() },
         };
-        // While a takeover is under way, too.
+        // Sometimes during a failover.
         let on = self.rng.percent(20).then(|| {
             let event = *self.rng.pick(&[Event::Closed, Event::Granted, Event::Active]);
             Trigger { event, after_ms: self.rng.scale(1, 500) }
@@ -423,7 +424,7 @@ impl Draw {
         self.out.1.push(Operation { at_ms: at, on, what });
     }
 
-    /// Operations of an operator that restart, copy or pause; also in the middle of a takeover.
+    /// Adds an operator's restart, reinitialization or pause, sometimes during a failover.
     fn jobs(&mut self, at: u64) {
         let what = match self.rng.below(12) {
             0..=2 => Act::Restart { node: Who::Standby(self.rng.index(4)) },
@@ -439,7 +440,7 @@ impl Draw {
         self.out.1.push(Operation { at_ms: at, on, what });
     }
 
-    /// Standbys leave, for a moment or for long; also in the middle of a takeover.
+    /// Removes a standby for a short or long time, sometimes during a failover.
     fn members(&mut self, at: u64) {
         let what = Act::Leave {
             node: Who::Standby(self.rng.index(4)),

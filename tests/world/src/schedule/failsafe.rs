@@ -1,8 +1,7 @@
-//! Plans in which primaries are kept by their peers: controllers on machines of their own, and
-//! failsafe in the specification.
+//! Fault plans for failsafe mode, in which a primary stays writable on the promises of its peers.
 //!
-//! Owns these machines, what the profile insists on, and sequences of faults that take the
-//! controllers away from members, or from one of them. Imports the vocabulary of faults and the plan.
+//! Controllers run on separate machines, and the scenarios cut them off from all members or from
+//! some.
 
 use quorate_domain::state::SynchronousMode;
 use quorate_types::Tags;
@@ -14,10 +13,10 @@ use super::rng::Rng;
 use super::scenes::{Scene, Shape, loss_of};
 use super::who::{Links, Processes, Traffic, Who};
 
-/// How many machines have a controller, and nothing else. They come last.
+/// Number of controller-only machines. They come last in the topology.
 const CONTROLLERS: usize = 3;
 
-/// What meets failsafe.
+/// Scenarios that exercise failsafe.
 pub(super) const SHAPES: &[Shape] = &[
     Shape::ControllersGone,
     Shape::ControllersGone,
@@ -28,7 +27,7 @@ pub(super) const SHAPES: &[Shape] = &[
     Shape::CutOffWithClients,
 ];
 
-/// Two to four members, and the controllers apart from them.
+/// Returns two to four members, plus separate controllers.
 pub(super) fn topology(rng: &mut Rng) -> Topology {
     let plain = |controller, member: bool| NodePlan {
         controller,
@@ -38,7 +37,7 @@ pub(super) fn topology(rng: &mut Rng) -> Topology {
     let members = *rng.pick(&[2, 3, 3, 3, 4, 4, 4]);
     let mut nodes = vec![plain(Controller::No, true); members];
     nodes.extend(vec![plain(Controller::Voter, false); CONTROLLERS]);
-    // It can be asked, and it can be no primary.
+    // A peer that can give promises but cannot become primary.
     if members > 2
         && rng.percent(25)
         && let Some(member) = nodes[members - 1].member.as_mut()
@@ -51,8 +50,8 @@ pub(super) fn topology(rng: &mut Rng) -> Topology {
     Topology { nodes }
 }
 
-/// Failsafe, in most plans with commits that wait for nobody: then whoever runs acknowledges, and
-/// whoever is left is promoted.
+/// Enables failsafe, in most plans with asynchronous replication. Then any running primary
+/// acknowledges commits, and any surviving member can be promoted.
 pub(super) fn adjust(rng: &mut Rng, settings: &mut Settings) {
     settings.workload.rude = true;
     settings.workload.write_every_ms = settings.workload.write_every_ms.min(100);
@@ -68,8 +67,8 @@ pub(super) fn adjust(rng: &mut Rng, settings: &mut Settings) {
     }
 }
 
-/// A member that begins late is no peer of the first epoch; in some plans it is left with the
-/// controllers while all of the peers are with the holder.
+/// Starts one member late, so that it is not a peer of the first epoch. In some plans a partition
+/// then leaves it with the controllers, while all peers stay with the lease holder.
 pub(super) fn latecomer(rng: &mut Rng, topology: &Topology, settings: &mut Settings) -> Scene {
     let members = topology.members();
     let scene = Scene::default();
@@ -96,13 +95,14 @@ fn controllers(nodes: usize) -> Vec<Who> {
     (nodes.saturating_sub(CONTROLLERS)..nodes).map(Who::Node).collect()
 }
 
-/// Something that happens to a peer, or to the holder, while promises are what keeps it.
+/// Adds a fault on a peer or on the lease holder while only failsafe promises keep the primary
+/// running.
 fn meanwhile(rng: &mut Rng, s: Scene, at: u64, length: u64) -> Scene {
     let when = at + rng.below(length.min(6000));
     let peer = Who::Standby(rng.index(3));
     let short = rng.scale(50, 3000);
     let fault = match rng.below(8) {
-        // What it has promised is forgotten.
+        // The peer forgets its promises.
         0..=2 => Fault::at(at + rng.between(1400, 3200), Kind::CrashDaemon { node: peer })
             .lasting(rng.scale(20, 400)),
         3 => {
@@ -126,12 +126,12 @@ fn meanwhile(rng: &mut Rng, s: Scene, at: u64, length: u64) -> Scene {
     s.fault(fault)
 }
 
-/// A scene of one of the shapes that are here.
+/// Generates one of the failsafe scenarios.
 pub(super) fn scene(rng: &mut Rng, shape: Shape, at: u64, nodes: usize) -> Scene {
     let mut s = Scene::default();
     let length = rng.between(3000, 16_000);
     let controllers = controllers(nodes);
-    // Whoever has just become primary has other peers than the one before.
+    // A newly promoted primary has different peers than its predecessor.
     let mut begin = at;
     if rng.percent(35) {
         s = s.act(at, None, Act::Switchover { target: Who::Standby(rng.index(3)) });
@@ -151,12 +151,12 @@ pub(super) fn scene(rng: &mut Rng, shape: Shape, at: u64, nodes: usize) -> Scene
             }
         }
         Shape::HolderAside => {
-            // Its peers hear both.
+            // The peers can reach both sides.
             let kind = Kind::Split { left: vec![Who::Holder], right: controllers };
             s = s.fault(Fault::at(begin, kind).lasting(length));
         }
         _ => {
-            // Some of the peers are with the holder, the others with the controllers.
+            // Some peers are on the lease holder's side, the others on the controllers' side.
             let standbys = nodes.saturating_sub(CONTROLLERS + 1);
             let with = rng.between(1, standbys.saturating_sub(1).max(1) as u64) as usize;
             let (mut left, mut right) = (vec![Who::Holder], controllers);

@@ -1,236 +1,140 @@
-//! What can go wrong, as data.
-//!
-//! Owns the vocabulary of faults. How each is done is the world's affair. Imports whom they hit, and
-//! what they can wait for.
+//! The faults that a plan can contain, as data. The simulator implements them.
 
 use serde::{Deserialize, Serialize};
 
 use super::operation::{Event, Trigger};
 use super::who::{Disk, Links, Processes, Who, Wipe};
 
-/// A kind of fault with its parameters. Those that last end after the fault's `for_ms`, and all of
-/// them at the plan's horizon.
+/// A kind of fault with its parameters. Lasting faults end after the fault's `for_ms`, and at the
+/// latest at the plan's horizon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Kind {
-    /// Messages are lost. Lasts.
+    /// Messages are lost. Lasting.
     Loss {
-        /// Where.
         links: Links,
-        /// How many of a thousand.
+        /// Lost messages per thousand.
         permille: u32,
     },
-    /// Messages are late. Lasts.
+    /// Messages are delayed. Lasting.
     Delay {
-        /// Where.
         links: Links,
-        /// By how much at least.
+        /// Minimum added delay.
         add_ms: u64,
-        /// By how much more at most.
+        /// Maximum random delay on top of that.
         jitter_ms: u64,
     },
-    /// Messages of unary calls arrive twice, as from a client that tries again. Lasts.
+    /// Messages of unary calls arrive twice, as from a client that retries. Lasting.
     Duplicate {
-        /// Where.
         links: Links,
-        /// How many of a thousand.
+        /// Duplicated messages per thousand.
         permille: u32,
     },
-    /// Messages of unary calls overtake each other. Lasts.
+    /// Messages of unary calls are reordered. Lasting.
     Reorder {
-        /// Where.
         links: Links,
-        /// How many of a thousand are held back.
+        /// Messages held back, per thousand.
         permille: u32,
-        /// For how long at most.
+        /// Maximum time that a message is held back.
         by_ms: u64,
     },
-    /// Nothing arrives. Lasts.
+    /// No messages arrive. Lasting.
     Cut {
-        /// Where; one direction only.
+        /// The affected links, in one direction only.
         links: Links,
     },
-    /// A node hears nobody and is heard by nobody. Lasts.
+    /// A node is partitioned from all other nodes. Lasting.
     Isolate {
-        /// Who.
         node: Who,
         /// Whether clients are cut off from it, too.
         clients: bool,
     },
-    /// Two sides that do not hear each other. Nodes that are on none hear both: one alone is a
-    /// bridge. Lasts.
-    Split {
-        /// One side.
-        left: Vec<Who>,
-        /// The other.
-        right: Vec<Who>,
-    },
-    /// Each node hears only the next and the one before, in the order of the topology. Lasts.
+    /// A network partition into two sides. Nodes on neither side reach both, and so form a bridge.
+    /// Lasting.
+    Split { left: Vec<Who>, right: Vec<Who> },
+    /// Each node reaches only its two neighbors in topology order. Lasting.
     Ring,
-    /// Clients do not reach a node. Lasts.
-    CutClients {
-        /// Which.
-        node: Who,
-    },
+    /// Clients cannot reach a node. Lasting.
+    CutClients { node: Who },
 
-    /// `hanode` is killed. Started again when the fault ends.
-    CrashDaemon {
-        /// Where.
-        node: Who,
-    },
-    /// The machine loses power: what was not synced is lost but for a part. Started again when the
-    /// fault ends.
+    /// `hanode` is killed, and restarted when the fault ends.
+    CrashDaemon { node: Who },
+    /// The machine loses power, and with it part of its unsynced data. It restarts when the fault
+    /// ends.
     CrashMachine {
-        /// Which.
         node: Who,
-        /// Whether the last write that was under way is torn.
+        /// Whether the last write in progress is torn.
         torn: bool,
     },
-    /// The postmaster is killed. Its backends go on, with the sessions that they have.
+    /// The postmaster is killed. Its backends keep serving their sessions.
     KillPostmaster {
-        /// Where.
         node: Who,
-        /// How long they go on at most, where nobody kills them.
+        /// Maximum time that the orphaned backends survive, unless they are killed.
         orphans_ms: u64,
     },
-    /// A backend crashes: PostgreSQL ends, and does not start by itself.
-    CrashBackend {
-        /// Where.
-        node: Who,
-    },
+    /// A backend crashes. PostgreSQL exits and does not restart automatically.
+    CrashBackend { node: Who },
     /// The guard is killed, and with it all of PostgreSQL.
-    KillGuard {
-        /// Where.
-        node: Who,
-    },
-    /// PostgreSQL is stopped by hand, in order.
-    StopByHand {
-        /// Where.
-        node: Who,
-    },
-    /// The postmaster stands still, and nobody lets it go on: until it is killed, whatever the
-    /// horizon is.
-    HangPostmaster {
-        /// Where.
-        node: Who,
-    },
-    /// Processes stand still, as under SIGSTOP. Lasts.
-    Pause {
-        /// Where.
-        node: Who,
-        /// Which.
-        processes: Processes,
-    },
-    /// The machine is suspended: all its processes stand still, and CLOCK_BOOTTIME goes on. Its
-    /// timers that are due fire when it ends. Lasts.
-    Suspend {
-        /// Which.
-        node: Who,
-    },
+    KillGuard { node: Who },
+    /// PostgreSQL is shut down cleanly outside Quorate.
+    StopByHand { node: Who },
+    /// The postmaster hangs until it is killed, even beyond the horizon.
+    HangPostmaster { node: Who },
+    /// Processes are stopped, as by SIGSTOP. Lasting.
+    Pause { node: Who, processes: Processes },
+    /// The machine is suspended: all processes stop while `CLOCK_BOOTTIME` keeps running. Timers
+    /// that became due fire on resume. Lasting.
+    Suspend { node: Who },
 
-    /// The rate of a machine's clock. Lasts.
+    /// A machine's clock runs at a different rate. Lasting.
     ClockRate {
-        /// Where.
         node: Who,
-        /// How much too fast, in parts per million; too slow where negative.
+        /// Drift in parts per million: fast if positive, slow if negative.
         ppm: i64,
     },
-    /// The wall clock steps. CLOCK_BOOTTIME does not.
-    WallStep {
-        /// Where.
-        node: Who,
-        /// By how much.
-        by_ms: i64,
-    },
-    /// CLOCK_BOOTTIME jumps ahead while processes run. No working machine does that.
-    BootJump {
-        /// Where.
-        node: Who,
-        /// By how much.
-        by_ms: u64,
-    },
-    /// The machine stands still with all its clocks, as a virtual machine whose host stops it and
-    /// hides that. Breaks the bound on clocks. Lasts.
-    Freeze {
-        /// Which.
-        node: Who,
-    },
+    /// The wall clock steps. `CLOCK_BOOTTIME` does not.
+    WallStep { node: Who, by_ms: i64 },
+    /// `CLOCK_BOOTTIME` jumps ahead while processes run. This never happens on a working machine.
+    BootJump { node: Who, by_ms: u64 },
+    /// The machine freezes together with all its clocks, like a virtual machine whose hypervisor
+    /// hides a pause. Violates the clock error bound. Lasting.
+    Freeze { node: Who },
 
-    /// Syncs are slow. Lasts.
+    /// Syncs are slow. Lasting.
     SlowDisk {
-        /// Where.
         node: Who,
-        /// Which.
         disk: Disk,
-        /// How long each takes.
+        /// Duration of each sync.
         sync_ms: u64,
     },
-    /// Nothing that is written or synced comes to an end. Lasts.
-    StuckDisk {
-        /// Where.
-        node: Who,
-        /// Which.
-        disk: Disk,
-    },
-    /// Writes and syncs fail. Lasts.
-    FailingDisk {
-        /// Where.
-        node: Who,
-        /// Which.
-        disk: Disk,
-    },
-    /// There is no room. Lasts.
-    FullDisk {
-        /// Where.
-        node: Who,
-        /// Which.
-        disk: Disk,
-    },
-    /// Syncs return at once, and what was "synced" meanwhile is lost in a crash of the machine.
-    /// Lasts.
-    LyingDisk {
-        /// Where.
-        node: Who,
-        /// Which.
-        disk: Disk,
-    },
-    /// What is on a disk is gone: the machine is switched off, and on again when the fault ends.
-    WipeDisk {
-        /// Where.
-        node: Who,
-        /// What.
-        what: Wipe,
-    },
+    /// Writes and syncs hang. Lasting.
+    StuckDisk { node: Who, disk: Disk },
+    /// Writes and syncs fail. Lasting.
+    FailingDisk { node: Who, disk: Disk },
+    /// The disk is out of space. Lasting.
+    FullDisk { node: Who, disk: Disk },
+    /// Syncs return immediately, and data "synced" in the meantime is lost if the machine crashes.
+    /// Lasting.
+    LyingDisk { node: Who, disk: Disk },
+    /// A disk's contents are erased. The machine is off until the fault ends.
+    WipeDisk { node: Who, what: Wipe },
 
     /// A WAL record that recovery needs fails its checksum. The machine is off until the fault ends.
     DamageWal {
-        /// Where.
         node: Who,
-        /// The record's distance from the end of WAL, at most.
+        /// Maximum distance from the end of WAL, in records.
         records: u32,
     },
     /// Takes a snapshot of a member's data directory and record.
-    Snapshot {
-        /// Where.
-        node: Who,
-    },
+    Snapshot { node: Who },
     /// Reverts a member to its last snapshot, if it has one. The machine is off until the fault ends.
-    Revert {
-        /// Where.
-        node: Who,
-    },
+    Revert { node: Who },
     /// Takes a snapshot of a controller's Raft store.
-    SnapshotStore {
-        /// Where.
-        node: Who,
-    },
+    SnapshotStore { node: Who },
     /// Reverts a Raft store to its last snapshot, if it has one. The machine is off until the fault ends.
-    RevertStore {
-        /// Where.
-        node: Who,
-    },
-    /// A clone takes a member's slot whenever it is free, and acknowledges WAL in the member's name. Lasts, at most
-    /// until the member has its slot back.
+    RevertStore { node: Who },
+    /// A clone takes a member's slot whenever it is free, and acknowledges WAL in the member's
+    /// name. Lasting, at most until the member has its slot back.
     CloneStandby {
         /// The primary that it connects to.
         node: Who,
@@ -238,37 +142,31 @@ pub enum Kind {
         of: Who,
     },
 
-    /// Walsenders do not look at their configuration nor end, and send nothing. Lasts.
+    /// Walsenders hang: they do not reload their configuration, exit or send anything. Lasting.
     StuckWalsender {
-        /// Of whom.
+        /// The node that runs the walsenders.
         node: Who,
-        /// To whom; everybody where it is not said.
+        /// The standby whose walsender hangs; all standbys if omitted.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         to: Option<Who>,
     },
-    /// PostgreSQL's settings cannot be changed, as where its files cannot be written or its password is
-    /// another. What runs goes on as it is, and standbys come and go. Lasts.
-    FailingSettings {
-        /// Where.
-        node: Who,
-    },
+    /// PostgreSQL's settings cannot be changed, as with unwritable configuration files or a changed
+    /// password. The server keeps running, and standbys can still connect and disconnect. Lasting.
+    FailingSettings { node: Who },
     /// Every promotion on the node fails, as with a required hook that declines.
     FailingPromotion {
-        /// Where.
         node: Who,
-        /// Whether it outlasts the horizon: the cluster has to heal with another primary.
+        /// Whether the fault outlasts the horizon, so that the cluster must recover with another
+        /// primary.
         #[serde(default)]
         permanent: bool,
     },
-    /// A session on a standby holds up replay. Lasts.
-    StuckReplay {
-        /// Where.
-        node: Who,
-    },
+    /// A session on a standby blocks replay. Lasting.
+    StuckReplay { node: Who },
 }
 
 impl Kind {
-    /// The name, as it is written in a plan.
+    /// Returns the name used in the text of a plan.
     pub fn name(&self) -> String {
         match serde_json::to_value(self) {
             Ok(serde_json::Value::String(name)) => name,
@@ -277,7 +175,7 @@ impl Kind {
         }
     }
 
-    /// Whether it goes on until it is ended; the others happen at one instant.
+    /// Checks whether the fault lasts until it is ended. The others are instantaneous.
     pub fn lasts(&self) -> bool {
         !matches!(
             self,
@@ -295,36 +193,35 @@ impl Kind {
     }
 }
 
-/// One fault.
+/// A fault with its timing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Fault {
-    /// When it begins, in milliseconds of true time since the run began; with `on`, when it begins
-    /// to wait. It never begins at or after the horizon.
+    /// Start in milliseconds of true time since the start of the run; with `on`, the time from
+    /// which it waits for the trigger. A fault never starts at or after the horizon.
     pub at_ms: u64,
-    /// What it waits for.
+    /// Event that triggers the fault.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on: Option<Trigger>,
-    /// How long it lasts; without it, and at most, until the horizon.
+    /// Duration. The default and the maximum is until the horizon.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub for_ms: Option<u64>,
-    /// What.
     pub what: Kind,
 }
 
 impl Fault {
-    /// A fault at an instant.
+    /// Creates a fault that starts at `at_ms`.
     pub fn at(at_ms: u64, what: Kind) -> Self {
         Self { at_ms, on: None, for_ms: None, what }
     }
 
-    /// Lasting so long.
+    /// Sets the duration.
     pub fn lasting(mut self, for_ms: u64) -> Self {
         self.for_ms = Some(for_ms);
         self
     }
 
-    /// Beginning so long after the next such event.
+    /// Makes the fault start `after_ms` after the next `event`.
     pub fn on(mut self, event: Event, after_ms: u64) -> Self {
         self.on = Some(Trigger { event, after_ms });
         self

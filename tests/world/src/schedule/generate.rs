@@ -1,7 +1,6 @@
-//! Draws a plan from a seed.
+//! Generates a fault plan from a seed and a profile.
 //!
-//! Owns the machines and settings of a seed, and which families of faults a profile has; `episode`
-//! draws the faults. Imports the plan.
+//! Picks the topology and the settings, and defines the fault families of each profile.
 
 use quorate_domain::state::{ClusterSpec, SynchronousMode};
 use quorate_types::Tags;
@@ -17,51 +16,52 @@ use super::scenes::{SHAPES, Scene, Shape};
 use super::who::Who;
 use super::{degraded, failsafe, witnesses};
 
-/// What kind of plans are drawn.
+/// The kind of plans to generate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Profile {
-    /// Everything that clocks within the bound and honest disks allow, and sometimes more.
+    /// All faults that are possible with bounded clock error and honest disks, and sometimes more.
     All,
-    /// No faults: clients, and an operator.
+    /// No faults, only clients and an operator.
     Calm,
-    /// Messages only.
+    /// Network faults only.
     Network,
     /// Crashes, restarts and pauses.
     Crashes,
-    /// Every plan has clocks beyond the bound.
+    /// Every plan has clock errors beyond the bound.
     Clocks,
-    /// Every plan has troubled disks; some lie.
+    /// Every plan has disk faults; some disks ignore fsync.
     Disks,
-    /// Switchovers, failovers, tags and controllers.
+    /// Switchovers, manual failovers, tag changes and controller changes.
     Operator,
-    /// Everything, with clients that set their sessions to be writable, and commits that wait for
-    /// nobody in most plans.
+    /// Mixed faults, with clients that override the read-only default, and asynchronous replication
+    /// in most plans.
     Rude,
-    /// Everything, with clocks that differ by as much as the specification allows, which is a lot.
+    /// Mixed faults, with a very wide clock error bound and clocks that use all of it.
     WideClocks,
-    /// Everything, with commits that wait for two.
+    /// Mixed faults, with commits that wait for two standbys.
     TwoConfirm,
-    /// Everything, with members that others are copied from.
+    /// Mixed faults, with members tagged `clonefrom`.
     CloneFrom,
-    /// Everything, with five members.
+    /// All faults, with five members.
     Five,
-    /// The control plane, in the moments that matter: elections, transfers, wiped stores.
+    /// Control plane faults at critical moments: elections, leadership transfers, wiped stores.
     Control,
-    /// One controller that does not lead, and nothing else.
+    /// Faults of a single controller that is not the Raft leader, and nothing else.
     Follower,
-    /// What was confirmed, by whom, and who is lost then.
+    /// Durability: varies which members have acknowledged a commit and which are then lost.
     Data,
-    /// The same, while the specification changes.
+    /// Like the durability profile, while the cluster configuration changes.
     Settings,
-    /// Restarts, copies and pauses that an operator asks for, while members come and go.
+    /// Restarts, reinitializations and pauses requested by an operator, while members fail and
+    /// return.
     Jobs,
-    /// Members that are removed and come back, while others fail.
+    /// Members are removed and added again while others fail.
     Members,
-    /// Controllers apart from members, failsafe, and controllers that are gone.
+    /// Failsafe mode with separate controllers that become unreachable.
     Failsafe,
-    /// New primaries that are held up between their promotion and their first write.
+    /// New primaries are delayed between their promotion and their first write.
     Openings,
-    /// Takeovers that do not wait for the lease of the primary before.
+    /// Early failovers, which do not wait for the old primary's lease to expire.
     Early,
     /// Damaged WAL, a reverted member or a cloned standby, and then the loss of the primary.
     Witnesses,
@@ -97,12 +97,10 @@ impl Profile {
         ("degraded", Profile::Degraded),
     ];
 
-    /// The profile of a name.
     pub fn named(name: &str) -> Option<Profile> {
         Self::ALL.iter().find(|(n, _)| *n == name).map(|(_, profile)| *profile)
     }
 
-    /// Its name.
     pub fn name(self) -> &'static str {
         Self::ALL.iter().find(|(_, p)| *p == self).map_or("", |(name, _)| name)
     }
@@ -169,11 +167,11 @@ impl Profile {
     }
 }
 
-/// Bound of the heal phase.
+/// Time limit for the cluster to recover after the horizon.
 const HEAL_MS: u64 = 120_000;
 
-/// The plan of a seed. The same for ever: a change of this function changes what seeds mean, which
-/// is why plans that failed are kept as text.
+/// Generates the plan of a seed deterministically. Changing this function changes what each seed
+/// means, so failing plans are saved as text.
 pub fn generate(seed: u64, profile: Profile) -> Plan {
     let mut rng = Rng::new(seed, 1);
     if profile == Profile::Witnesses {
@@ -209,7 +207,7 @@ pub fn generate(seed: u64, profile: Profile) -> Plan {
         _ => topology(&mut rng, profile),
     };
     let mut settings = settings(&mut rng, &topology, beyond, lying);
-    // From a stream of its own: the rest of a seed's plan does not depend on it.
+    // Uses a separate random stream, so that the rest of the plan does not depend on it.
     settings.upgraded = Rng::new(seed, 2).percent(75);
     adjust(&mut rng, profile, &mut topology, &mut settings);
     let first = match profile {
@@ -237,7 +235,7 @@ pub fn generate(seed: u64, profile: Profile) -> Plan {
     Plan { seed, horizon_ms, heal_ms: HEAL_MS, topology, settings, faults, operations }
 }
 
-/// An operator who changes the specification again and again.
+/// Generates repeated changes of the cluster configuration.
 fn changes(rng: &mut Rng, horizon_ms: u64) -> Vec<Operation> {
     let mut changes = Vec::new();
     let mut at_ms = START_MS;
@@ -254,11 +252,11 @@ fn changes(rng: &mut Rng, horizon_ms: u64) -> Vec<Operation> {
     changes
 }
 
-/// What a profile insists on.
+/// Applies the settings that a profile requires.
 fn adjust(rng: &mut Rng, profile: Profile, topology: &mut Topology, settings: &mut Settings) {
     let spec = &mut settings.spec;
     if profile.shapes() != SHAPES {
-        // Many crashes, each of which has to be followed by a failover.
+        // These plans have many crashes, and each must be followed by a failover.
         spec.crash_failovers_max = 1000;
     }
     match profile {
@@ -268,7 +266,7 @@ fn adjust(rng: &mut Rng, profile: Profile, topology: &mut Topology, settings: &m
             if rng.percent(70) {
                 spec.synchronous = SynchronousMode::Async;
                 spec.write_quorum_min = 0;
-                // Else only who has everything is ever promoted.
+                // Without a lag limit, only a fully caught-up standby is ever promoted.
                 spec.max_lag_bytes = rng.percent(80).then_some(1 << 24);
             }
             if profile == Profile::WideClocks {
@@ -276,13 +274,14 @@ fn adjust(rng: &mut Rng, profile: Profile, topology: &mut Topology, settings: &m
             }
         }
         Profile::Failsafe => failsafe::adjust(rng, settings),
-        // Who writes whatever the server's default is does not notice that it is closed.
+        // Clients that override the read-only default would not notice that the server is still
+        // closed to writes.
         Profile::Openings => settings.workload.rude = false,
         Profile::Early => {
             spec.early_takeover = true;
             settings.workload.write_every_ms = settings.workload.write_every_ms.min(120);
             spec.shrink_after_ms = spec.shrink_after_ms.min(rng.between(1000, 2000));
-            // Those that wait for nobody are never early.
+            // Asynchronous clusters never fail over early.
             if rng.percent(20) {
                 spec.synchronous = SynchronousMode::Async;
                 spec.write_quorum_min = 0;
@@ -345,7 +344,7 @@ fn topology(rng: &mut Rng, profile: Profile) -> Topology {
             member.priority = rng.between_signed(-5, 5) as i32;
         }
     }
-    // A tag on the last member, so that enough others can lead.
+    // Tag only the last member, so that enough others can become primary.
     let members = nodes.iter().filter(|n| n.member.is_some()).count();
     if members > 2
         && rng.percent(15)
@@ -377,7 +376,7 @@ fn settings(rng: &mut Rng, topology: &Topology, beyond: bool, lying: bool) -> Se
         let least = u64::from(rng.percent(85));
         spec.write_quorum_min = rng.between(least, u64::from(spec.write_quorum)) as u32;
     }
-    // Otherwise a run is over before the configuration shrinks.
+    // With the default delay, the run would end before the synchronous configuration shrinks.
     spec.shrink_after_ms = rng.scale(1000, 10_000);
     let mut workload = Workload { write_every_ms: rng.scale(30, 600), ..Workload::default() };
     workload.held_writers = rng.between(0, 3) as u32;

@@ -1,8 +1,7 @@
-//! Sequences of faults that meet the protocol between two of its steps: each takes away what one
-//! rule is there for.
+//! Fault scenarios that strike between two steps of the protocol. Each one creates the situation
+//! that one safety rule exists for.
 //!
-//! Owns these shapes, and which of them a profile draws. `scenes` has those that went wrong
-//! somewhere. Imports the vocabulary of faults.
+//! Also lists the scenarios that each profile uses.
 
 use super::fault::{Fault, Kind};
 use super::operation::{Act, Event};
@@ -10,7 +9,7 @@ use super::rng::Rng;
 use super::scenes::{Scene, Shape, between, loss_of};
 use super::who::{Disk, Links, Processes, Traffic, Who, Wipe};
 
-/// Trouble of the control plane, with a primary that notices.
+/// Control plane faults that affect the primary.
 pub const CONTROL: &[Shape] = &[
     Shape::LeaderMoved,
     Shape::LeaderBack,
@@ -22,7 +21,7 @@ pub const CONTROL: &[Shape] = &[
     Shape::StoreWiped,
 ];
 
-/// Trouble of the primary and of whoever becomes one, with clients that respect nothing.
+/// Faults of the primary and its successors, for clients that override the read-only default.
 pub const HANDS: &[Shape] = &[
     Shape::DaemonGone,
     Shape::DaemonGoneInPromotion,
@@ -35,10 +34,11 @@ pub const HANDS: &[Shape] = &[
     Shape::CutOffWithClients,
 ];
 
-/// Trouble of a primary between its promotion and its first write.
+/// Faults of a primary between its promotion and its first write.
 pub const OPENINGS: &[Shape] = &[Shape::OpeningHeldUp];
 
-/// Primaries that go on while somebody else follows them, and standbys that come and go meanwhile.
+/// Early failover: the old primary keeps running while it is replaced, and standbys leave and
+/// return meanwhile.
 pub const EARLY: &[Shape] = &[
     Shape::CutOffWithClients,
     Shape::CutOffWithClients,
@@ -54,7 +54,7 @@ pub const EARLY: &[Shape] = &[
     Shape::Chain,
 ];
 
-/// Trouble of what was confirmed, and by whom.
+/// Faults that threaten acknowledged commits.
 pub const DATA: &[Shape] = &[
     Shape::OneLags,
     Shape::OneLags,
@@ -74,7 +74,7 @@ pub const DATA: &[Shape] = &[
     Shape::PowerLoss,
 ];
 
-/// Whose controller hears nothing, or is not heard, or neither.
+/// Picks the inbound links of `node`, its outbound links, or both.
 pub fn deaf(rng: &mut Rng, node: Who, traffic: Traffic) -> Vec<Links> {
     let hears = Links { from: vec![], to: vec![node], traffic };
     let says = Links { from: vec![node], to: vec![], traffic };
@@ -85,7 +85,7 @@ pub fn deaf(rng: &mut Rng, node: Who, traffic: Traffic) -> Vec<Links> {
     }
 }
 
-/// Two numbers below `nodes` that differ.
+/// Picks two distinct indexes below `nodes`.
 fn two_of(rng: &mut Rng, nodes: usize) -> (usize, usize) {
     let a = rng.index(nodes);
     (a, (a + 1 + rng.index(nodes.saturating_sub(1))) % nodes)
@@ -99,7 +99,7 @@ fn paused(node: Who, at: u64, for_ms: u64) -> Fault {
     Fault::at(at, Kind::Pause { node, processes: Processes::Daemon }).lasting(for_ms)
 }
 
-/// A scene of one of these shapes; none for those of `scenes`.
+/// Generates one of the targeted scenarios. Other kinds must not be passed here.
 pub fn scene(rng: &mut Rng, shape: Shape, at: u64, nodes: usize) -> Scene {
     match shape {
         Shape::LeaderMoved | Shape::LeaderBack | Shape::SameNode | Shape::LateAnswer => {
@@ -175,7 +175,7 @@ fn stores(rng: &mut Rng, shape: Shape, at: u64, nodes: usize) -> Scene {
                 let kind = Kind::SlowDisk { node: Who::Node(n), disk: Disk::Raft, sync_ms };
                 s = s.fault(Fault::at(at, kind).lasting(9000));
             }
-            // Somebody hears nothing of the term that the two others agree on.
+            // One follower misses the term that the other two agree on.
             let deaf = Who::Follower(0);
             let length = rng.between(1200, 3500);
             for links in [
@@ -204,7 +204,7 @@ fn stores(rng: &mut Rng, shape: Shape, at: u64, nodes: usize) -> Scene {
                 let kind = Kind::SlowDisk { node, disk: Disk::Raft, sync_ms };
                 s = s.fault(Fault::at(at, kind).lasting(12_000));
             }
-            // Something has to be committed.
+            // Force a Raft commit.
             let kind = match rng.below(3) {
                 0 => {
                     return s
@@ -236,7 +236,7 @@ fn stores(rng: &mut Rng, shape: Shape, at: u64, nodes: usize) -> Scene {
             let (leads, wiped) = (Who::Node(leads), Who::Node(wiped));
             let gone = rng.between(2500, 6000);
             s = s.act(at, None, Act::TransferLeadership { to: leads });
-            // The third hears nothing from the leader, who agrees with the other.
+            // The third controller is cut off from the leader, which commits with the other one.
             for n in (0..nodes).map(Who::Node).filter(|n| *n != leads && *n != wiped) {
                 for links in between(n, leads, Traffic::Raft) {
                     s = s.fault(Fault::at(at + 900, Kind::Cut { links }).lasting(gone + 5000));
@@ -280,8 +280,8 @@ fn hands(rng: &mut Rng, shape: Shape, at: u64) -> Scene {
         }
         Shape::Hung => s.fault(Fault::at(at, Kind::HangPostmaster { node: Who::Holder })),
         Shape::OpeningHeldUp => {
-            // Longer than one attempt to open has, and not so long that it is given up. Meanwhile
-            // those that were lost come back, and are to confirm commits.
+            // Longer than one attempt to open for writes, but not so long that the opening is
+            // abandoned. Meanwhile the lost members return and have to acknowledge commits.
             let stands = rng.between(1500, 7500);
             let node = Who::Holder;
             let kind = match rng.percent(70) {
@@ -300,7 +300,7 @@ fn hands(rng: &mut Rng, shape: Shape, at: u64) -> Scene {
             }
             .fault(held_up)
         }
-        // A guard's clock goes on while its machine sleeps.
+        // The guard's clock keeps running while its machine is suspended.
         _ => {
             let sleeps = rng.between(3200, 8000);
             let kind = Kind::Suspend { node: Who::Holder };
@@ -316,7 +316,7 @@ fn data(rng: &mut Rng, shape: Shape, at: u64) -> Scene {
         |node, at, down| Fault::at(at, Kind::CrashMachine { node, torn: false }).lasting(down);
     match shape {
         Shape::OneLags => {
-            // What one standby confirms the other lacks when the primary goes.
+            // When the primary fails, one standby lacks commits that the other has acknowledged.
             let lags = rng.between(300, 4000);
             let which = rng.index(2);
             for links in between(Who::Holder, Who::Standby(which), Traffic::Replication) {
@@ -336,8 +336,8 @@ fn data(rng: &mut Rng, shape: Shape, at: u64) -> Scene {
             s
         }
         Shape::DroppedReturns => {
-            // A standby that is dropped from the configuration is back before the primary knows,
-            // and alone confirms what comes then.
+            // A standby that is being dropped from the synchronous configuration returns before the
+            // primary knows, and is the only one to acknowledge the next commits.
             let which = rng.index(2);
             let (back, other) = (Who::Standby(which), Who::Standby(1 - which));
             let down = rng.between(1000, 3200);
@@ -365,7 +365,7 @@ fn data(rng: &mut Rng, shape: Shape, at: u64) -> Scene {
                 )
         }
         Shape::RewoundTooSoon => {
-            // One lags and stays behind; the old primary has what the new one lacks.
+            // One standby keeps lagging, and the old primary has WAL that the new one lacks.
             let lags = rng.between(400, 1500);
             let alone = rng.between(100, 900);
             let behind =
@@ -383,7 +383,7 @@ fn data(rng: &mut Rng, shape: Shape, at: u64) -> Scene {
                 )
         }
         Shape::ShownAgain => {
-            // Commits wait when a backend crashes; then the node goes.
+            // A backend crashes while commits wait, and then the node fails.
             let length = rng.between(1500, 4000);
             let links =
                 Links { from: vec![Who::Holder], to: vec![], traffic: Traffic::Replication };
@@ -393,7 +393,7 @@ fn data(rng: &mut Rng, shape: Shape, at: u64) -> Scene {
                 .fault(off(Who::Holder, at + length, rng.between(5000, 15_000)))
         }
         Shape::FollowerLost => {
-            // A standby that lags is told to follow whom it does not reach.
+            // A lagging standby is told to follow a primary that it cannot reach.
             let lags = rng.between(500, 2500);
             let behind = Who::Standby(1);
             for links in between(Who::Holder, behind, Traffic::Replication) {
@@ -409,7 +409,7 @@ fn data(rng: &mut Rng, shape: Shape, at: u64) -> Scene {
             )
         }
         _ => {
-            // A standby that confirmed is copied anew from one that lags.
+            // A standby that acknowledged commits is re-cloned from a lagging one.
             let before = rng.between(100, 900);
             for links in between(Who::Holder, Who::Standby(1), Traffic::Replication) {
                 s = s.fault(cut(links, at, 9000));

@@ -1,6 +1,4 @@
-//! What an operator does, and what faults and operators can wait for, as data.
-//!
-//! Owns these words. Imports the domain's tags and modes.
+//! Operator actions in a plan, and the protocol events that can trigger faults and actions.
 
 use quorate_domain::state::{ClusterSpec, SynchronousMode};
 use quorate_types::Tags;
@@ -8,67 +6,67 @@ use serde::{Deserialize, Serialize};
 
 use super::who::{Node, Who};
 
-/// Something that happens in a run, and that a fault can wait for. Faults between two steps of the
-/// protocol that are milliseconds apart would not be hit by the clock.
+/// A protocol event that can trigger a fault. Steps of the protocol can be milliseconds apart, so a
+/// fault at a fixed time would rarely fall between them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Event {
-    /// A controller begins to lead.
+    /// A controller becomes Raft leader.
     Elected,
     /// An epoch is closed.
     Closed,
-    /// A standby is sealed, by its PostgreSQL.
+    /// A standby's PostgreSQL is sealed.
     Sealed,
     /// An epoch is granted.
     Granted,
     /// PostgreSQL has left recovery.
     Promoted,
-    /// The promotion is recorded in the agreed state.
+    /// The promotion is recorded in the replicated state.
     Recorded,
     /// An epoch is open for writes.
     Active,
-    /// A synchronous configuration is put beside another.
+    /// A new synchronous configuration takes effect beside the old one.
     SyncChangeBegun,
-    /// The older one ends.
+    /// The old synchronous configuration ends.
     SyncChangeEnded,
-    /// A standby begins to stream from a primary.
+    /// A standby starts streaming from a primary.
     Streams,
-    /// A rewind begins to change files.
+    /// A rewind starts changing files.
     RewindBegun,
-    /// A rewind is done.
+    /// A rewind completes.
     RewindDone,
-    /// A copy begins.
+    /// A base backup for a clone starts.
     CopyBegun,
-    /// A copy is done.
+    /// A base backup for a clone completes.
     CopyDone,
-    /// The primary begins its orderly stop for a switchover.
+    /// The primary starts its clean shutdown for a switchover.
     HandOver,
 }
 
-/// What a fault waits for.
+/// An event and a delay after which a fault or operation starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Trigger {
-    /// The first of these at or after the fault's `at_ms`.
+    /// The event. Its first occurrence at or after the fault's `at_ms` counts.
     pub event: Event,
-    /// How long after it the fault begins.
+    /// Delay between the event and the start.
     pub after_ms: u64,
 }
 
-/// A change of the specification.
+/// A change of the cluster configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Setting {
-    /// For how many standbys commits wait.
+    /// Number of standbys that commits wait for.
     WriteQuorum(u32),
-    /// How standbys are chosen.
+    /// How synchronous standbys are chosen.
     Synchronous(SynchronousMode),
-    /// After how long commits wait for a silent standby no more, in milliseconds.
+    /// Time after which commits stop waiting for an unreachable standby, in milliseconds.
     ShrinkAfterMs(u64),
 }
 
 impl Setting {
-    /// The specification with it.
+    /// Returns a copy of `spec` with this change applied.
     pub fn within(self, spec: &ClusterSpec) -> ClusterSpec {
         let mut spec = spec.clone();
         match self {
@@ -82,92 +80,59 @@ impl Setting {
     }
 }
 
-/// What an operator does.
+/// An operator's action.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Act {
-    /// Asks for a switchover.
-    Switchover {
-        /// To whom.
-        target: Who,
-    },
-    /// Asks for a failover.
+    /// Requests a switchover.
+    Switchover { target: Who },
+    /// Requests a failover.
     Failover {
-        /// To whom; to the best where it is not said.
+        /// The new primary; the best candidate if omitted.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         target: Option<Who>,
         /// Whether acknowledged commits may be lost.
         accept_data_loss: bool,
     },
-    /// Asks for a restart of a member; where it leads, in its place.
-    Restart {
-        /// Whose.
-        node: Who,
-    },
-    /// Asks for a restart of all members, one after the other.
+    /// Requests a restart of a member. A primary is restarted in place.
+    Restart { node: Who },
+    /// Requests a rolling restart of all members.
     Roll,
-    /// Asks for a standby to be copied anew.
-    Reinitialise {
-        /// Which.
-        node: Who,
-    },
-    /// Asks for a pause that ends by itself.
-    Pause {
-        /// After so long, in milliseconds.
-        length_ms: u64,
-    },
-    /// Removes a standby from the cluster, and lets it come back with what it has.
+    /// Requests the reinitialization of a standby.
+    Reinitialise { node: Who },
+    /// Pauses the cluster for a limited time.
+    Pause { length_ms: u64 },
+    /// Removes a standby from the cluster, and later lets it rejoin with its existing data.
     Leave {
-        /// Whose.
         node: Who,
-        /// How long after it is forgotten it may come back, in milliseconds.
+        /// Time from the completed removal until it may rejoin, in milliseconds.
         away_ms: u64,
     },
-    /// Changes the tags in a member's configuration, and starts its `hanode` anew.
-    Retag {
-        /// Whose.
-        node: Who,
-        /// To what.
-        tags: Tags,
-    },
-    /// Changes the specification of the cluster.
+    /// Changes the tags in a member's configuration, and restarts its `hanode`.
+    Retag { node: Who, tags: Tags },
+    /// Changes the cluster configuration.
     Set(Setting),
-    /// Starts a `hanode` anew, in order.
-    RestartDaemon {
-        /// Where.
-        node: Who,
-    },
-    /// Moves the leadership of the control plane.
-    TransferLeadership {
-        /// To whom.
-        to: Who,
-    },
+    /// Restarts a `hanode` cleanly.
+    RestartDaemon { node: Who },
+    /// Transfers Raft leadership.
+    TransferLeadership { to: Who },
     /// Makes a node's controller a voter, under an identity that was never used.
-    AddController {
-        /// Which.
-        node: Node,
-    },
+    AddController { node: Node },
     /// Removes a node's controller.
-    RemoveController {
-        /// Which.
-        node: Who,
-    },
+    RemoveController { node: Who },
     /// Replaces a controller whose store was wiped: removes its old identity, adds a new one.
-    ReplaceController {
-        /// Where.
-        node: Who,
-    },
+    ReplaceController { node: Who },
 }
 
-/// One act of the operator.
+/// An operator's action with its timing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Operation {
-    /// When, in milliseconds of true time since the run began; with `on`, when it begins to wait.
+    /// Start in milliseconds of true time since the start of the run; with `on`, the time from
+    /// which it waits for the trigger.
     pub at_ms: u64,
-    /// What it waits for.
+    /// Event that triggers the action.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on: Option<Trigger>,
-    /// What.
     pub what: Act,
 }

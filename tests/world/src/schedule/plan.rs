@@ -1,6 +1,5 @@
-//! The plan of a run: everything that a run is given, as data.
-//!
-//! Owns topology, settings and what a plan lets one expect. Imports the domain's specification.
+//! The plan of a simulation run: topology, settings, faults and operations, and the guarantees that
+//! must hold under them.
 
 use quorate_domain::state::{ClusterSpec, SynchronousMode};
 use quorate_types::{MemberName, NodeName, Tags};
@@ -10,25 +9,24 @@ use super::fault::{Fault, Kind};
 use super::operation::{Act, Event, Operation};
 use super::who::{Disk, Node, Traffic, Who, Wipe};
 
-/// Whether and how a node takes part in the control plane.
+/// A node's role in the control plane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Controller {
-    /// It votes from the beginning.
+    /// Votes from the start.
     Voter,
-    /// It stands by with an empty store until an operator adds it.
+    /// Waits with an empty store until an operator adds it.
     Spare,
-    /// It is no controller.
+    /// Not a controller.
     No,
 }
 
-/// A member of the cluster on a node.
+/// The cluster member on a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MemberPlan {
     /// Breaks ties between candidates.
     pub priority: i32,
-    /// What the operator says of it.
     pub tags: Tags,
 }
 
@@ -36,97 +34,98 @@ pub struct MemberPlan {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodePlan {
-    /// Its part in the control plane.
     pub controller: Controller,
-    /// Its member, where it has one.
     pub member: Option<MemberPlan>,
-    /// How much too fast its clock runs, in parts per million; too slow where negative.
+    /// Clock drift in parts per million: fast if positive, slow if negative.
     pub clock_ppm: i64,
 }
 
-/// All machines. Clients are on machines of their own.
+/// All nodes of a run. Clients run on separate machines.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Topology {
-    /// By index.
     pub nodes: Vec<NodePlan>,
 }
 
 impl Topology {
-    /// So many nodes with all roles, and nothing special.
+    /// Creates `nodes` nodes with all roles and default settings.
     pub fn of(nodes: usize) -> Self {
         let member = Some(MemberPlan { priority: 0, tags: Tags::default() });
         let node = NodePlan { controller: Controller::Voter, member, clock_ppm: 0 };
         Self { nodes: vec![node; nodes] }
     }
 
-    /// The name of a node: `n0`, `n1` and so on.
+    /// Returns the name of a node: `n0`, `n1` and so on.
     pub fn node_name(node: Node) -> NodeName {
         NodeName::new(format!("n{node}")).unwrap_or_else(|_| unreachable!("a letter and a number"))
     }
 
-    /// The name of a node's member: `m0` on `n0`, and so on.
+    /// Returns the name of a node's member: `m0` on `n0`, and so on.
     pub fn member_name(node: Node) -> MemberName {
         MemberName::new(format!("m{node}"))
             .unwrap_or_else(|_| unreachable!("a letter and a number"))
     }
 
-    /// The node of a member; the inverse of [`Topology::member_name`].
+    /// Returns the node of a member; the inverse of [`Topology::member_name`].
     pub fn node_of(member: &MemberName) -> Option<Node> {
         member.as_str().strip_prefix('m')?.parse().ok()
     }
 
-    /// Nodes with a member.
+    /// Returns the nodes that have a member.
     pub fn members(&self) -> Vec<Node> {
         (0..self.nodes.len()).filter(|n| self.nodes[*n].member.is_some()).collect()
     }
 
-    /// Nodes whose controller votes from the beginning.
+    /// Returns the nodes whose controller votes from the start.
     pub fn voters(&self) -> Vec<Node> {
         let votes = |n: &usize| self.nodes[*n].controller == Controller::Voter;
         (0..self.nodes.len()).filter(votes).collect()
     }
 }
 
-/// How well clocks keep time.
+/// Whether clocks stay within the configured error bound.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ClockClass {
-    /// Their rates stay within the bound of the specification, and CLOCK_BOOTTIME never jumps.
+    /// Clock rates stay within the bound of the cluster configuration, and `CLOCK_BOOTTIME` never
+    /// jumps.
     WithinBound,
-    /// Anything goes: two servers may believe to be the writer, but no acknowledged write is lost.
+    /// No bound holds. Two servers may both consider themselves primary, but no acknowledged write
+    /// is lost.
     BeyondBound,
 }
 
-/// Whether disks keep what they say they have.
+/// Whether disks honor fsync.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DiskClass {
-    /// What was synced is there after a crash.
+    /// Synced data survives a crash.
     Honest,
-    /// It may not be. Where such a machine crashes, nothing can be promised.
+    /// Synced data may be lost. Nothing is guaranteed once such a machine crashes.
     Lying,
 }
 
-/// What clients do all the time.
+/// The client workload, which runs throughout.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Workload {
-    /// Writers that open a connection for every row, to whichever server takes writes.
+    /// Number of writers that open a new connection for every row, to any server that accepts
+    /// writes.
     pub fresh_writers: u32,
-    /// Writers that keep their connection as long as it lasts.
+    /// Number of writers that keep their connection until it breaks.
     pub held_writers: u32,
-    /// One writer a server that keeps its connection to this one, and writes whenever it may.
+    /// Whether each server has a probe: a writer that stays connected to it and writes whenever it
+    /// can.
     pub probes: bool,
-    /// Whether those set their sessions to be writable, whatever the server's default is.
+    /// Whether the probes make their sessions writable, overriding the server's read-only default.
     pub rude: bool,
-    /// One reader a server, which looks at all rows.
+    /// Whether each server has a reader that reads all rows.
     pub readers: bool,
-    /// How often a writer begins a row.
+    /// Interval between a writer's writes.
     pub write_every_ms: u64,
-    /// How often a reader looks.
+    /// Interval between a reader's reads.
     pub read_every_ms: u64,
-    /// How long a client waits for an answer.
+    /// Timeout of a client's request.
     pub timeout_ms: u64,
 }
 
@@ -149,99 +148,97 @@ impl Default for Workload {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Failovers {
-    /// At least.
     pub min: u64,
-    /// At most.
     pub max: u64,
 }
 
-/// What holds from the beginning to the end of a run.
+/// Settings that apply to a whole run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
-    /// How well clocks keep time.
     pub clocks: ClockClass,
-    /// Whether disks keep what they say they have.
     pub disks: DiskClass,
-    /// Least time that a message takes, in microseconds.
+    /// Minimum network latency, in microseconds.
     pub latency_us_min: u64,
-    /// Most, in microseconds.
+    /// Maximum network latency, in microseconds.
     pub latency_us_max: u64,
-    /// How long a sync of an untroubled disk takes at most, in microseconds.
+    /// Maximum duration of a sync on a healthy disk, in microseconds.
     pub sync_us_max: u64,
-    /// A snapshot of the Raft log is made after so many entries.
+    /// Number of Raft log entries between snapshots.
     pub snapshot_entries: u64,
-    /// So many entries are kept that a snapshot covers.
+    /// Number of Raft log entries that are kept although a snapshot covers them.
     pub keep_entries: u64,
-    /// Whether controllers agree by rules as simple as can be instead of by the product's Raft.
+    /// Whether controllers use a minimal consensus stub instead of the real Raft.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fast: bool,
-    /// Whether controllers know all features, so that their leader raises the level to the highest.
-    /// Else they know only those that the specification asks for, as before the end of an upgrade.
+    /// Whether controllers support all features, so that the leader raises the feature level to the
+    /// highest. Otherwise they support only those that the cluster configuration needs, as during
+    /// an unfinished upgrade.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub upgraded: bool,
     /// The number of failovers that the faults require and allow, if the plan states it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failovers: Option<Failovers>,
-    /// What clients do.
     pub workload: Workload,
-    /// What the cluster is created with.
+    /// Initial cluster configuration.
     pub spec: ClusterSpec,
 }
 
-/// What a run is given. It and the code decide everything that happens in the run.
+/// The complete input of a run. Together with the code, it determines everything that happens.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Plan {
-    /// What all random numbers of the run follow from.
+    /// Seed of all random numbers in the run.
     pub seed: u64,
-    /// When all faults have ended, in milliseconds of true time since the run began.
+    /// Time by which all faults have ended, in milliseconds of true time since the start of the
+    /// run.
     pub horizon_ms: u64,
-    /// Within how long after that the cluster must have healed.
+    /// Time limit for the cluster to recover after the horizon.
     pub heal_ms: u64,
-    /// Machines.
     pub topology: Topology,
-    /// What holds all the time.
     pub settings: Settings,
-    /// What goes wrong, in the order of the times.
+    /// Faults in order of start time.
     pub faults: Vec<Fault>,
-    /// What the operator does, in the order of the times.
+    /// Operator actions in order of start time.
     pub operations: Vec<Operation>,
 }
 
-/// What has to hold in a run of a plan.
+/// The properties that must hold in the run of a plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Guarantees {
-    /// No write that is begun after a later epoch has acknowledged one is acknowledged in an older.
+    /// Once a later epoch has acknowledged a write, no write that starts afterwards is acknowledged
+    /// in an older epoch.
     pub one_writer: bool,
-    /// At most one server is open for writes at any instant, so that whoever is has everything.
+    /// At most one server is open for writes at any instant, so the open one has all data.
     pub one_open: bool,
-    /// No acknowledged write is lost, and nothing that was read on an open primary vanishes, but for
-    /// what an operator, or `max_lag_bytes`, gave up.
+    /// No acknowledged write is lost, and no row read on an open primary vanishes, except for
+    /// losses that an operator or `max_lag_bytes` accepted.
     pub durable: bool,
-    /// The cluster heals by itself once faults have ended.
+    /// The cluster recovers automatically once the faults have ended.
     pub heals: bool,
-    /// The agreed state stays agreed: what was applied at an index is the same on all nodes.
+    /// The replicated state is consistent: all nodes apply the same entry at each index.
     pub agreed: bool,
-    /// No epoch ends while this node's controller, which alone is ever in trouble, does not lead.
+    /// The only node with faults, if they affect just its controller. No epoch may end while that
+    /// controller is not the leader.
     pub calm: Option<Node>,
 }
 
 impl Plan {
-    /// The same, run fast or not. A plan that counts failovers depends on the timing of the real Raft.
+    /// Selects the consensus stub or the real Raft. A plan that counts failovers always uses the
+    /// real Raft, since it depends on its timing.
     pub fn fast(mut self, fast: bool) -> Self {
         self.settings.fast = fast && self.settings.failovers.is_none();
         self
     }
 
-    /// What has to hold in its run.
+    /// Returns the properties that must hold in this plan's run.
     ///
-    /// - A clock beyond the bound can make two writers. Durability does not rest on clocks.
-    /// - After an early takeover the old primary is open for a while, and acknowledges nothing.
-    /// - A disk that forgets what it had synced breaks every promise once its machine crashes.
-    /// - Data that is gone for good may be the only copy of what was acknowledged: where commits do
-    ///   not wait, or may go on without a standby, nobody but the operator can let the cluster go on.
-    /// - Where tags leave fewer members that can confirm than commits have to wait for, they wait.
+    /// - A clock beyond the bound can cause two writers. Durability does not depend on clocks.
+    /// - After an early failover, the old primary stays open for a while but acknowledges nothing.
+    /// - A disk that loses synced data voids every guarantee once its machine crashes.
+    /// - Wiped data may be the only copy of an acknowledged commit. If commits are asynchronous or
+    ///   may proceed without a standby, only the operator can let the cluster continue.
+    /// - If tags leave fewer eligible standbys than commits must wait for, commits block.
     pub fn guarantees(&self) -> Guarantees {
         let spec = &self.settings.spec;
         let lied = self.settings.disks == DiskClass::Lying;
@@ -251,7 +248,8 @@ impl Plan {
                 |f: &&Fault| matches!(&f.what, Kind::WipeDisk { what: w, .. } if what.contains(w));
             self.faults.iter().filter(hit).count()
         };
-        // What was rewound a moment ago counts nowhere yet: a wipe that waits for it takes a second copy.
+        // A freshly rewound member counts in no quorum yet, so a wipe triggered by a rewind loses a
+        // second copy.
         let follows_rewind = |f: &&Fault| {
             matches!(f.what, Kind::WipeDisk { .. })
                 && f.on.is_some_and(|on| on.event == Event::RewindDone)
@@ -259,7 +257,7 @@ impl Plan {
         let copies_gone = wipes(&[Wipe::Data, Wipe::Member, Wipe::Machine])
             + self.faults.iter().filter(follows_rewind).count();
         let stores_gone = wipes(&[Wipe::Raft, Wipe::Machine]);
-        // Of three, another may be without data of its own at that time, while it is copied.
+        // With three members, another one may have no data at that time because it is being cloned.
         let others = self.topology.members().len().saturating_sub(copies_gone);
         let data = copies_gone == 0 || (copies_gone == 1 && !alone && others > 2);
         let heals = data && stores_gone <= 1 && self.confirmers_min() >= spec.write_quorum_min;
@@ -275,8 +273,8 @@ impl Plan {
         }
     }
 
-    /// The node whose part in the control plane is all that ever goes wrong, where two others are
-    /// left.
+    /// Returns the node whose controller is the target of all faults, provided that two other
+    /// voters remain.
     fn only_follower(&self) -> Option<Node> {
         let of = |fault: &Fault| match &fault.what {
             Kind::Loss { links, .. } | Kind::Delay { links, .. } | Kind::Cut { links }
@@ -299,8 +297,8 @@ impl Plan {
         (plain && same && self.topology.voters().len() >= 3).then_some(node)
     }
 
-    /// How many members can confirm commits at least, whoever is primary: others, and none that
-    /// ever has a tag, whatever the tag says.
+    /// Returns the minimum number of standbys that can acknowledge commits, whichever member is
+    /// primary. Members that ever have any tag do not count.
     fn confirmers_min(&self) -> u32 {
         let retagged = |node: Node| {
             self.operations.iter().any(|o| match o.what {
@@ -316,7 +314,7 @@ impl Plan {
         u32::try_from(plain.count().saturating_sub(1)).unwrap_or(u32::MAX)
     }
 
-    /// Why the plan makes no sense, if so: a plan can be written by hand.
+    /// Returns why the plan is invalid, if it is. Plans can be written by hand.
     pub fn problem(&self) -> Option<String> {
         let nodes = self.topology.nodes.len();
         if self.topology.voters().is_empty() || self.topology.members().is_empty() {
@@ -362,7 +360,7 @@ impl Plan {
     }
 }
 
-/// The largest index of a node that is named anywhere.
+/// Returns the largest node index that appears anywhere in `value`.
 fn largest_node(value: &serde_json::Value) -> Option<u64> {
     match value {
         serde_json::Value::Array(items) => items.iter().filter_map(largest_node).max(),

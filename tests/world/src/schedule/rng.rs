@@ -1,23 +1,23 @@
-//! A small generator of numbers, all of which follow from one seed.
+//! Seeded pseudorandom number generator: splitmix64 (Steele, Lea and Flood, "Fast splittable
+//! pseudorandom number generators", 2014).
 //!
-//! Owns splitmix64 (Steele, Lea and Flood, "Fast splittable pseudorandom number generators", 2014).
-//! It is written out here because plans are kept for years: no new version of a crate may change
-//! what a seed means. Imports nothing.
+//! It is implemented here because plans are kept for years: a new version of a crate must not
+//! change what a seed means.
 
-/// A stream of numbers.
+/// A stream of pseudorandom numbers.
 #[derive(Debug, Clone)]
 pub struct Rng(u64);
 
 impl Rng {
-    /// The stream of a seed, for one use: streams of one seed with different `stream` do not
-    /// resemble each other.
+    /// Creates a generator. Different values of `stream` give unrelated sequences for the same
+    /// seed.
     pub fn new(seed: u64, stream: u64) -> Self {
         let mut rng = Self(seed);
         let mixed = rng.next() ^ stream.wrapping_mul(0xD6E8_FEB8_6659_FD93);
         Self(mixed)
     }
 
-    /// Any number.
+    /// Returns a uniformly distributed 64-bit number.
     #[allow(clippy::should_implement_trait)]
     pub fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
@@ -27,41 +27,41 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// A number below `end`; 0 where that is 0. The bias of the remainder is below 2^-32 for all
-    /// ends that are used here.
+    /// Returns a number below `end`, or 0 if `end` is 0. The modulo bias is below 2^-32 for all
+    /// bounds used here.
     pub fn below(&mut self, end: u64) -> u64 {
         if end == 0 { 0 } else { self.next() % end }
     }
 
-    /// A number from `least` to `most`, both included.
+    /// Returns a number in an inclusive range.
     pub fn between(&mut self, least: u64, most: u64) -> u64 {
         least + self.below(most.saturating_sub(least) + 1)
     }
 
-    /// The same for numbers with a sign.
+    /// Returns a signed number in an inclusive range.
     pub fn between_signed(&mut self, least: i64, most: i64) -> i64 {
         least.saturating_add_unsigned(self.below(most.abs_diff(least) + 1))
     }
 
-    /// A number from `least` to `most`, small ones as likely as large ones: each doubling has the
-    /// same share. `least` must not be 0.
+    /// Returns a log-uniform number in an inclusive range: each doubling is equally likely. The
+    /// lower bound must not be 0.
     pub fn scale(&mut self, least: u64, most: u64) -> u64 {
         let doublings = u64::from((most / least.max(1)).max(1).ilog2());
         let low = least << self.below(doublings + 1);
         self.between(low.min(most), (low * 2 - 1).min(most))
     }
 
-    /// Whether it happens, so many times in a hundred.
+    /// Returns true with the given probability in percent.
     pub fn percent(&mut self, of_hundred: u64) -> bool {
         self.below(100) < of_hundred
     }
 
-    /// One of them. There must be one.
+    /// Picks an element of a non-empty slice.
     pub fn pick<'a, T>(&mut self, of: &'a [T]) -> &'a T {
         &of[self.below(of.len() as u64) as usize]
     }
 
-    /// An index below `len`.
+    /// Returns an index below `len`.
     pub fn index(&mut self, len: usize) -> usize {
         self.below(len as u64) as usize
     }

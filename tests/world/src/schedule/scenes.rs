@@ -1,7 +1,6 @@
-//! Sequences of faults that belong together: each is the shape of something that went wrong
-//! somewhere, with the numbers left open.
+//! Fault scenarios: sequences of related faults with randomized parameters.
 //!
-//! Owns the shapes; `generate` says which are drawn, and when. Imports the vocabulary of faults.
+//! Defines all kinds of scenarios, and generates those that are modeled on known failures.
 
 use super::failsafe;
 use super::fault::{Fault, Kind};
@@ -10,12 +9,12 @@ use super::operation::{Act, Event, Operation, Trigger};
 use super::rng::Rng;
 use super::who::{Disk, Links, Processes, Traffic, Who};
 
-/// Something that a plan is put together from.
+/// The faults and operations of one scenario, a building block of a plan.
 #[derive(Debug, Default)]
 pub struct Scene {
-    /// In any order.
+    /// Not sorted.
     pub faults: Vec<Fault>,
-    /// In any order.
+    /// Not sorted.
     pub operations: Vec<Operation>,
 }
 
@@ -32,88 +31,93 @@ impl Scene {
     }
 }
 
-/// The shapes.
+/// The kinds of scenarios.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Shape {
     /// The primary is lost, then the candidate at one of the steps of its promotion.
     CandidateDies,
-    /// The primary hears nobody any more, and clients still reach it.
+    /// The primary is partitioned from all nodes, but clients still reach it.
     CutOffWithClients,
-    /// A standby is cut off until it leaves the configuration; then the primary is lost.
+    /// A standby is cut off until it leaves the synchronous configuration; then the primary is
+    /// lost.
     ShrinkThenCrash,
-    /// The configuration is being changed when the primary, or a standby, goes.
+    /// The primary or a standby fails while the synchronous configuration changes.
     CrashInChange,
-    /// Switchovers with something in their way.
+    /// A fault strikes during a switchover.
     TroubledSwitchover,
-    /// The primary is lost together with the leader, or just after an election.
+    /// The primary is lost together with the Raft leader, or just after an election.
     LeaderToo,
-    /// The postmaster is gone and its sessions go on, behind a bad network.
+    /// The postmaster dies and its sessions continue, while the node is isolated or its daemon is
+    /// down.
     Orphans,
-    /// A process stands still for about as long as a lease runs, and wakes up.
+    /// A process stalls for about the length of a lease, then resumes.
     WakesLate,
-    /// Renewals are late, so that leaders change while some are under way.
+    /// Lease renewals are delayed, so that the leader changes while some are in flight.
     LateRenewals,
-    /// A member comes back by rewind or copy, and that is interrupted.
+    /// A member rejoins by rewind or clone, which is interrupted.
     BrokenReturn,
-    /// Whoever becomes primary is killed, again and again.
+    /// Each new primary is killed in turn.
     Chain,
-    /// A standby's walsender keeps its configuration through a change.
+    /// A standby's walsender keeps its old configuration through a change.
     StuckSender,
-    /// All machines at once.
+    /// All machines lose power at once.
     PowerLoss,
     /// Controllers restart one after the other while one of them is slow.
     RollingControllers,
 
-    /// Leadership is transferred, and the primary is cut off at once.
+    /// Raft leadership is transferred, and the primary is cut off immediately.
     LeaderMoved,
-    /// Leadership goes to and fro, and the primary is cut off once it is back.
+    /// Raft leadership moves away and back, and the primary is cut off once it is back.
     LeaderBack,
-    /// Primary and leader are on one node, which is cut off, or stands still and is.
+    /// The primary and the Raft leader share a node, which is cut off, sometimes after a stall.
     SameNode,
-    /// The daemon of the primary stands still over the answer to a renewal, and is cut off.
+    /// The primary's daemon stalls while the reply to a renewal arrives, and is cut off.
     LateAnswer,
-    /// Machines lose power right after an election, before slow disks have it.
+    /// Machines lose power right after an election, before slow disks have persisted the vote.
     ForgottenVote,
-    /// Machines lose power right after a commit, before slow disks have it.
+    /// Machines lose power right after a Raft commit, before slow disks have persisted the entry.
     ForgottenEntry,
-    /// A controller's store is wiped while another has missed what was agreed, and the leader goes.
+    /// One controller's store is wiped while another has missed committed entries, and then the
+    /// leader is lost.
     StoreWiped,
-    /// The daemon of the primary is gone for longer than a lease.
+    /// The primary's daemon is down for longer than a lease.
     DaemonGone,
-    /// The daemon of a candidate is killed in the middle of its promotion.
+    /// A candidate's daemon is killed in the middle of its promotion.
     DaemonGoneInPromotion,
-    /// A candidate is cut off right when it learns of its grant.
+    /// A candidate is cut off just as it learns of its grant.
     GranteeCut,
-    /// The machine of a primary without a daemon is suspended.
+    /// The primary's machine is suspended while its daemon is down.
     Sleeper,
-    /// The postmaster stands still for good.
+    /// The postmaster hangs permanently.
     Hung,
-    /// The postmaster of a new primary stands still just when that is to open for writes.
+    /// A new primary's postmaster stalls just as it is about to open for writes.
     OpeningHeldUp,
-    /// One standby has what the other lacks when the primary goes.
+    /// When the primary fails, one standby has commits that the other lacks.
     OneLags,
-    /// A standby is back just when it is dropped from the configuration, and confirms alone.
+    /// A standby returns just as it is dropped from the synchronous configuration, and acknowledges
+    /// commits alone.
     DroppedReturns,
-    /// An old primary with much that nobody has is back when its successor is lost.
+    /// An old primary with much unreplicated WAL returns when its successor is lost.
     OldAndLong,
-    /// A successor is lost for good once the old primary was rewound to it.
+    /// A new primary is lost permanently just after the old primary was rewound to it.
     RewoundTooSoon,
-    /// A backend crashes while commits wait, and then the node goes.
+    /// A backend crashes while commits wait, and then the node fails.
     ShownAgain,
-    /// A standby that lags follows a primary that it never reaches.
+    /// A lagging standby follows a primary that it never reaches.
     FollowerLost,
-    /// A standby is copied anew from one that lags.
+    /// A standby is re-cloned from a lagging one.
     CopyOfLaggard,
 
-    /// A majority of the controllers, or all, are gone.
+    /// A majority of the controllers, or all of them, are unreachable.
     ControllersGone,
-    /// The holder hears no controller; its peers hear both.
+    /// The lease holder cannot reach any controller, while its peers reach both sides.
     HolderAside,
-    /// Some peers are with the holder, the others with the controllers.
+    /// Some peers are on the lease holder's side of a partition, the others on the controllers'
+    /// side.
     PeersDivided,
 }
 
-/// Those that went wrong somewhere; `moments` has the others.
+/// The scenarios that are modeled on known failures.
 pub const SHAPES: &[Shape] = &[
     Shape::CandidateDies,
     Shape::CutOffWithClients,
@@ -131,7 +135,7 @@ pub const SHAPES: &[Shape] = &[
     Shape::RollingControllers,
 ];
 
-/// One way among many to take a server away.
+/// Picks a fault that takes the server on `node` down, and a duration.
 pub fn loss_of(rng: &mut Rng, node: Who) -> (Kind, u64) {
     let down = rng.scale(200, 15_000);
     let kind = match rng.below(8) {
@@ -146,7 +150,7 @@ pub fn loss_of(rng: &mut Rng, node: Who) -> (Kind, u64) {
     (kind, down)
 }
 
-/// All steps of a takeover.
+/// All steps of a failover.
 const STEPS: &[Event] = &[
     Event::Closed,
     Event::Sealed,
@@ -156,12 +160,12 @@ const STEPS: &[Event] = &[
     Event::Active,
 ];
 
-/// Between two nodes, both ways.
+/// Returns the links between two nodes in both directions.
 pub(super) fn between(a: Who, b: Who, traffic: Traffic) -> [Links; 2] {
     [Links { from: vec![a], to: vec![b], traffic }, Links { from: vec![b], to: vec![a], traffic }]
 }
 
-/// A scene of this shape that begins at `at` and takes about `length` milliseconds at most.
+/// Generates a scenario of the given kind that starts at `at` milliseconds.
 pub fn scene(rng: &mut Rng, shape: Shape, at: u64, nodes: usize) -> Scene {
     let mut s = Scene::default();
     match shape {

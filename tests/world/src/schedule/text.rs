@@ -1,19 +1,17 @@
-//! Plans as text: JSON, with one fault a line, so that a person can read and change one.
+//! Text format of plans: JSON with one fault per line, so that it is easy to read and edit.
 //!
-//! Owns the form. Plans that once failed are kept as files and run for ever, without the generator
-//! that made them. Imports the plan.
+//! Plans that once failed are saved as files and run as regression tests, independently of the
+//! generator that made them.
 
 use serde::Serialize;
 
 use super::plan::Plan;
 
-/// Why a text is no plan.
+/// Error in reading a plan.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// It is not of this form.
     #[error("this is no plan: {0}")]
     Form(#[from] serde_json::Error),
-    /// It makes no sense.
     #[error("the plan makes no sense: {0}")]
     Sense(String),
 }
@@ -30,7 +28,7 @@ fn list<T: Serialize>(values: &[T]) -> String {
     format!("[\n{}\n  ]", lines.join(",\n"))
 }
 
-/// The text of a plan.
+/// Serializes a plan.
 pub fn write(plan: &Plan) -> String {
     let Plan { seed, horizon_ms, heal_ms, topology, settings, faults, operations } = plan;
     format!(
@@ -44,7 +42,7 @@ pub fn write(plan: &Plan) -> String {
     )
 }
 
-/// The plan of a text.
+/// Parses and validates a plan.
 pub fn read(text: &str) -> Result<Plan, ReadError> {
     let plan: Plan = serde_json::from_str(text)?;
     match plan.problem() {

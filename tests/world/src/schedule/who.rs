@@ -1,45 +1,45 @@
-//! Whom and what a fault can hit: nodes by their number or their role, links, disks, processes.
-//!
-//! Owns these words, and how a role is looked up. Imports nothing.
+//! Targets of faults: nodes by index or role, network links, disks and processes.
 
 use serde::{Deserialize, Serialize};
 
 /// Index of a node in the topology.
 pub type Node = usize;
 
-/// Whom a fault hits. A role is looked up when the fault begins, so that a plan can follow a
-/// cluster whose roles move.
+/// The node that a fault targets. A role is resolved when the fault starts, so that a plan can
+/// follow a cluster whose roles move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Who {
-    /// This node.
+    /// The node with this index.
     Node(Node),
     /// The holder of the highest granted epoch, open or closed.
     Holder,
-    /// The leader of the control plane.
+    /// The Raft leader.
     Leader,
-    /// The standby of this number, counted from 0 over the nodes with members other than the
-    /// holder's, modulo their count.
+    /// The n-th standby, counted from 0 over the nodes with members other than the holder, modulo
+    /// their count.
     Standby(usize),
-    /// The controller of this number, counted the same way over those that do not lead.
+    /// The n-th Raft follower, counted from 0 over the controllers other than the leader, modulo
+    /// their count.
     Follower(usize),
 }
 
-/// Who has which role at an instant, as an observer who sees everything would say.
+/// The true roles of the nodes at one instant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Roles {
     /// Nodes with a member.
     pub members: Vec<Node>,
     /// Nodes whose controller votes.
     pub controllers: Vec<Node>,
-    /// Where the holder of the highest granted epoch is.
+    /// Node of the holder of the highest granted epoch.
     pub holder: Option<Node>,
-    /// Where the leader of the highest Raft term is.
+    /// Node of the leader of the highest Raft term.
     pub leader: Option<Node>,
 }
 
 impl Who {
-    /// The node that is meant now. Where nobody has the role it is the first node that could.
+    /// Resolves the target to a node. If no node has the role, uses the first one that could have
+    /// it.
     pub fn resolve(self, roles: &Roles) -> Node {
         let nth = |all: &[Node], but: Node, n: usize| {
             let others: Vec<Node> = all.iter().copied().filter(|x| *x != but).collect();
@@ -57,18 +57,18 @@ impl Who {
     }
 }
 
-/// What travels over a link.
+/// Class of traffic on a link.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Traffic {
-    /// Everything.
     #[default]
     All,
     /// Between controllers.
     Raft,
     /// Between agents and the leader.
     Session,
-    /// Replication and all other connections between PostgreSQL servers, rewinds and copies too.
+    /// Replication and all other connections between PostgreSQL servers, including rewinds and base
+    /// backups.
     Replication,
 }
 
@@ -76,42 +76,42 @@ pub enum Traffic {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Links {
-    /// Who sends; empty for everybody.
+    /// Senders; empty means all nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub from: Vec<Who>,
-    /// Who receives; empty for everybody.
+    /// Receivers; empty means all nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub to: Vec<Who>,
-    /// What of their messages.
+    /// The affected class of traffic.
     #[serde(default)]
     pub traffic: Traffic,
 }
 
-/// Which disk of a machine.
+/// The disk of a machine that a fault targets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Disk {
-    /// That of the Raft store.
+    /// The disk of the Raft store.
     Raft,
-    /// That of PostgreSQL's data and of the member's record.
+    /// The disk of PostgreSQL's data and the member's record.
     Data,
-    /// Both, being one.
+    /// One disk that holds both.
     Both,
 }
 
 impl Disk {
-    /// Whether that of the Raft store is meant.
+    /// Checks whether the Raft store is affected.
     pub fn raft(self) -> bool {
         self != Disk::Data
     }
 
-    /// Whether that of PostgreSQL is meant.
+    /// Checks whether PostgreSQL's data is affected.
     pub fn data(self) -> bool {
         self != Disk::Raft
     }
 }
 
-/// What of a machine's disks is gone.
+/// The data that a wipe erases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Wipe {
@@ -121,19 +121,19 @@ pub enum Wipe {
     Member,
     /// The Raft store.
     Raft,
-    /// All of it: the machine comes back with new disks.
+    /// Everything: the machine returns with new disks.
     Machine,
 }
 
-/// Which processes of a machine.
+/// The processes of a machine that a fault targets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Processes {
     /// `hanode`.
     Daemon,
-    /// The guard: the kernel's timer on it goes on.
+    /// The guard. Its kernel timer keeps running.
     Guard,
-    /// The postmaster alone: sessions that are open go on.
+    /// The postmaster only. Open sessions continue.
     Postmaster,
     /// Every process of PostgreSQL.
     Postgres,

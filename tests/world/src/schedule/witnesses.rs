@@ -39,7 +39,8 @@ pub(super) fn faults(seed: u64, rng: &mut Rng) -> Vec<Fault> {
     let (witness, other) = (Who::Standby(first), Who::Standby(first + 1));
     let begin = START_MS + rng.between(4000, 6000);
     let kind = seed % 4;
-    // A clone is in place long enough to be detected, or only since the other standby lags.
+    // A clone exists either long enough to be detected, or only since the other standby began to
+    // lag.
     let is_detected = kind == 2;
     let lags = begin + if is_detected { 16_000 } else { 0 };
     let crash = lags + rng.between(2500, 3500);
@@ -65,7 +66,7 @@ pub(super) fn faults(seed: u64, rng: &mut Rng) -> Vec<Fault> {
         }
     }
     if kind == 0 || is_detected {
-        // The next leader has heard none of the LSNs.
+        // The next leader has received none of the LSN reports.
         faults.push(down(Who::Leader, 3000));
     }
     faults

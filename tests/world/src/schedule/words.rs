@@ -1,6 +1,4 @@
-//! Faults and operations in English, for a person who reads what happened.
-//!
-//! Owns the words. Imports the vocabulary.
+//! Human-readable descriptions of faults, events and operator actions, for the report of a run.
 
 use std::fmt;
 

@@ -1,10 +1,8 @@
-//! Leaves items of a list out, as long as the rest fails.
-//!
-//! Owns the search over lists. Imports nothing.
+//! Delta debugging (ddmin): removes items from a list for as long as the rest still fails.
 
-/// Leaves out what is not needed: halves first, then smaller and smaller parts, until no single item
-/// can go. `fails` says whether a list still fails, or `None` where it may not be asked any more.
-/// Returns whether it came to its end.
+/// Removes unneeded items: halves first, then ever smaller parts, until no single item can be
+/// removed. `fails` reports whether a list still fails, or returns `None` when its budget is used
+/// up. Returns whether the search finished.
 pub(super) fn ddmin<T: Clone>(
     items: &mut Vec<T>,
     mut fails: impl FnMut(&[T]) -> Option<bool>,
@@ -24,7 +22,7 @@ pub(super) fn ddmin<T: Clone>(
     while items.len() >= 2 {
         let size = items.len().div_ceil(parts);
         let mut left_out = false;
-        // The later ones first: what comes after the failure never matters.
+        // Try later items first: anything after the failure is irrelevant.
         let mut end = items.len();
         while end > 0 {
             let begin = end.saturating_sub(size);

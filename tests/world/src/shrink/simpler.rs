@@ -1,17 +1,16 @@
-//! Makes what is left of a plan simpler: a shorter run, shorter and milder faults, fewer clients.
+//! Simplifies a shrunk plan: a shorter run, shorter and milder faults, fewer clients.
 //!
-//! Owns what counts as simpler. Every change makes a number smaller or a choice plainer, so the
-//! search ends. Imports plans.
+//! Every change reduces a number or resets a choice, so the search terminates.
 
 use crate::schedule::{Fault, Kind, Plan};
 
-/// Applies every change after which the plan still fails; each again as long as it helps. Returns
-/// whether it came to its end; `fails` returns `None` where it may not be asked any more.
+/// Applies every change after which the plan still fails, repeating until none helps. `fails`
+/// returns `None` when its budget is used up. Returns whether the search finished.
 pub(super) fn simplify(plan: &mut Plan, mut fails: impl FnMut(&Plan) -> Option<bool>) -> bool {
     loop {
         let mut changed = false;
         for candidate in candidates(plan) {
-            // An earlier change may have made this one senseless.
+            // An earlier change may have made this one inapplicable.
             let Some(next) = candidate(plan).filter(|next| next != plan) else { continue };
             match fails(&next) {
                 None => return false,
@@ -38,7 +37,7 @@ fn change(edit: impl Fn(&mut Plan) -> Option<()> + 'static) -> Change {
     })
 }
 
-/// The end of the last thing that a plan begins, with some room.
+/// Returns the end of the last fault or operation, plus a margin.
 fn needed_ms(plan: &Plan) -> u64 {
     let ends = plan.faults.iter().map(|f| f.at_ms + f.for_ms.unwrap_or(0));
     ends.chain(plan.operations.iter().map(|o| o.at_ms)).max().unwrap_or(0) + 1000
@@ -55,7 +54,7 @@ fn candidates(plan: &Plan) -> Vec<Change> {
             p.horizon_ms = ((p.horizon_ms / 4) * 3).max(last.max().unwrap_or(0) + 1);
             Some(())
         }),
-        // Everything earlier: the run gets shorter by what comes before the first fault.
+        // Shift everything earlier, to cut the time before the first fault.
         change(|p| {
             let first =
                 p.faults.iter().map(|f| f.at_ms).chain(p.operations.iter().map(|o| o.at_ms));
@@ -101,7 +100,7 @@ fn candidates(plan: &Plan) -> Vec<Change> {
             Some(())
         }));
         all.push(fault_change(i, milder));
-        // Round times are easier to talk about.
+        // Round times are easier to read.
         all.push(fault_change(i, |f| {
             f.at_ms = f.at_ms / 500 * 500;
             Some(())
@@ -118,7 +117,7 @@ fn fault_change(i: usize, edit: impl Fn(&mut Fault) -> Option<()> + 'static) -> 
     change(move |plan| edit(plan.faults.get_mut(i)?))
 }
 
-/// The same fault, milder; `None` where it cannot be.
+/// Makes a fault milder. Returns `None` if that is not possible.
 fn milder(fault: &mut Fault) -> Option<()> {
     fn halved(number: &mut u64, least: u64) -> Option<()> {
         (*number / 2 >= least).then(|| *number /= 2)

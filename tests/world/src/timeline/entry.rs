@@ -1,37 +1,35 @@
-//! What happened in a run, one thing at a time.
-//!
-//! Owns how much each kind of thing matters to a reader. Imports nothing but the names of rows.
+//! Event log of a simulation run, with each event's class of importance.
 
 use crate::check::{Micros, Value};
 use crate::schedule::Node;
 
-/// Kinds of things, in the order in which they are left out: the last ones first.
+/// Classes of events, most important first. A report omits the last ones first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Class {
-    /// A rule was found broken.
+    /// A rule was violated.
     Violation,
-    /// A fault began or ended.
+    /// A fault started or ended.
     Fault,
-    /// An operator did something.
+    /// An operator action.
     Operator,
-    /// An epoch was closed, granted, recorded, opened; a configuration changed.
+    /// An epoch was closed, granted, recorded or opened, or a configuration changed.
     Control,
     /// A server's role changed.
     Server,
-    /// A member was sealed, rewound, copied; a process began or ended.
+    /// A member was sealed, rewound or cloned, or a process started or exited.
     Member,
-    /// A controller began or ceased to lead.
+    /// A controller gained or lost Raft leadership.
     Leader,
-    /// Clients could write again, or no longer.
+    /// Clients lost or regained the ability to write.
     Clients,
     /// A single write or read.
     Row,
-    /// What else was logged.
+    /// Any other log message.
     Log,
 }
 
 impl Class {
-    /// The word before the text.
+    /// Returns the label shown before an entry's text.
     pub fn name(self) -> &'static str {
         match self {
             Class::Violation => "VIOLATION",
@@ -48,40 +46,37 @@ impl Class {
     }
 }
 
-/// One thing that happened.
+/// One event of a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// When.
     pub at: Micros,
-    /// Where, where it has a place.
+    /// The node on which it happened, if any.
     pub node: Option<Node>,
-    /// What kind of thing.
     pub class: Class,
-    /// What, in a line.
+    /// One-line description.
     pub text: String,
-    /// The row that it is about.
+    /// The row that it concerns, if any.
     pub row: Option<Value>,
 }
 
-/// All that happened, in the order of time.
+/// All events of a run in chronological order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Timeline {
     entries: Vec<Entry>,
 }
 
 impl Timeline {
-    /// Notes something.
+    /// Records an event.
     pub fn note(&mut self, at: Micros, node: Option<Node>, class: Class, text: impl Into<String>) {
         self.entries.push(Entry { at, node, class, text: text.into(), row: None });
     }
 
-    /// Notes something about a row.
+    /// Records a write or read of a row.
     pub fn row(&mut self, at: Micros, node: Option<Node>, row: Value, text: impl Into<String>) {
         let (class, text, row) = (Class::Row, text.into(), Some(row));
         self.entries.push(Entry { at, node, class, text, row });
     }
 
-    /// Everything that was noted.
     pub fn entries(&self) -> &[Entry] {
         &self.entries
     }

@@ -1,7 +1,7 @@
-//! A timeline as text, short enough to be read.
+//! Renders a run's event log as a report of limited length.
 //!
-//! Owns which lines are kept. Repetitions become one line; of the rest the least important go first,
-//! and those furthest from the violation. Imports the timeline and what was found.
+//! Repeated events collapse into one line. Of the rest, the least important and those furthest from
+//! the violation are omitted first.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -9,23 +9,22 @@ use std::fmt::Write as _;
 use super::entry::{Class, Entry, Timeline};
 use crate::check::Violation;
 
-/// What is told.
+/// Input of a run's report.
 #[derive(Debug, Clone, Copy)]
 pub struct Story<'a> {
-    /// What happened.
     pub timeline: &'a Timeline,
-    /// Where it ends, if anything was found.
+    /// The violation at which the report ends, if any.
     pub violation: Option<&'a Violation>,
-    /// What is known of the writes concerned, a line each.
+    /// Details of the affected writes, one line each.
     pub writes: &'a [String],
-    /// Most lines of the timeline.
+    /// Maximum number of event lines.
     pub lines_max: usize,
 }
 
-/// Lines that are equal but for their time, one after the other.
+/// Consecutive entries that differ only in their time.
 struct Line<'a> {
     entry: &'a Entry,
-    /// How many more there are, and when the last of them was.
+    /// Number of repetitions after the first. `last` is the time of the final one.
     more: usize,
     last: u64,
 }
@@ -35,7 +34,7 @@ fn seconds(at: u64) -> String {
 }
 
 impl Story<'_> {
-    /// The text: what happened, then why it is wrong.
+    /// Renders the events, followed by the violation.
     pub fn text(&self) -> String {
         let mut text = String::new();
         let lines = self.lines();
@@ -94,7 +93,7 @@ impl Story<'_> {
         self.violation.is_some_and(|v| v.values.contains(row))
     }
 
-    /// Which lines are kept.
+    /// Returns the indexes of the lines to show.
     fn kept(&self, lines: &[Line<'_>]) -> BTreeSet<usize> {
         let end = self.violation.map_or(u64::MAX, |v| v.at);
         let mut order: Vec<usize> = (0..lines.len()).collect();
@@ -114,7 +113,7 @@ fn same(a: &Entry, b: &Entry) -> bool {
     a.node == b.node && a.class == b.class && a.text == b.text && a.row.is_none() && b.row.is_none()
 }
 
-/// Gaps of fewer lines are not worth a line of their own.
+/// Minimum number of omitted lines for which an ellipsis is shown.
 const GAP_MIN: usize = 20;
 
 fn elided(text: &mut String, left_out: &mut usize) {
@@ -180,7 +179,7 @@ Found at 4.000 s: m1 shows 7.
             assert!(!text.contains(gone), "{gone}: {text}");
         }
         assert!(text.contains("left out"));
-        // Without a violation the end of the run matters most.
+        // Without a violation, the end of the run matters most.
         assert!(story(&timeline, None, 20).contains("write 199 is"));
     }
 }

@@ -1,6 +1,7 @@
-//! Real servers: each has a data directory and a port, and all of them end with the test.
+//! Conformance backend that runs real PostgreSQL servers. Each has a data directory and a port, and
+//! all are killed when the test ends.
 
-// Real servers live in real time.
+// Real servers need the real clock.
 #![allow(clippy::disallowed_methods)]
 
 mod conf;
@@ -24,33 +25,31 @@ use place::Place;
 use process::Proc;
 use session::{Session, Statement};
 
-/// Between two looks at something.
+/// Sleeps for one polling interval.
 fn moment() {
     std::thread::sleep(Duration::from_millis(5));
 }
 
-/// Real servers.
+/// The real PostgreSQL servers of one test.
 pub struct Live {
     began: Instant,
     place: Place,
     runtime: Runtime,
     servers: BTreeMap<Name, Server>,
     writes: Vec<(Name, Statement)>,
-    /// Processes that were stopped: what `pg_stat_activity` says of them may be gone.
+    /// Stopped processes, remembered because `pg_stat_activity` may no longer list them.
     frozen: Vec<(Name, Process, Proc)>,
 }
 
-/// One server.
 struct Server {
     port: u16,
     conf: Conf,
     postmaster: Option<Child>,
-    /// A session that is held, and that never waits for standbys.
+    /// Persistent admin session, which never waits for standbys.
     admin: Option<Session>,
 }
 
 impl Live {
-    /// No server yet.
     pub fn new() -> Self {
         Self {
             began: Instant::now(),
@@ -70,7 +69,7 @@ impl Live {
         self.servers.get_mut(name).unwrap_or_else(|| panic!("there is no server {name}"))
     }
 
-    /// Registers a server whose data directory is there.
+    /// Registers a server whose data directory exists.
     fn add(&mut self, name: Name) {
         let server = Server {
             port: quorate_testkit::port::free_port(),
@@ -87,8 +86,9 @@ impl Live {
         Proc::find(postmaster as i32).expect("a postmaster").signal(signal);
     }
 
-    /// Writes the settings and waits until a session has them, and the checkpointer, if the server
-    /// runs. Whether commits wait at all is what the checkpointer has read.
+    /// Writes the settings and, if the server is running, waits until a session and the
+    /// checkpointer have loaded them. The checkpointer's settings decide whether commits wait at
+    /// all.
     fn reload(&mut self, name: Name) {
         let size = self.write_conf(name);
         if self.ended(name) {
@@ -99,7 +99,8 @@ impl Live {
         let before = checkpointer.has_read();
         self.signal_postmaster(name, Signal::SIGHUP);
         if checkpointer.state() != Some('T') {
-            // Nobody shows what it has read, but the kernel counts.
+            // PostgreSQL does not show the checkpointer's settings, but the kernel counts the bytes
+            // that it has read.
             self.await_that("the checkpointer has read the settings", |_| {
                 checkpointer.has_read() >= before + size && checkpointer.state() == Some('S')
             });
@@ -109,7 +110,7 @@ impl Live {
         });
     }
 
-    /// The rows of a query in the held session.
+    /// Runs a query in the admin session and returns its rows.
     fn query(&mut self, name: Name, sql: &str) -> Result<Vec<Vec<String>>, String> {
         let server = self.servers.get_mut(name).expect("a server");
         if let Some(session) = &server.admin {
@@ -126,19 +127,19 @@ impl Live {
         Ok(rows)
     }
 
-    /// The only value of a query.
+    /// Runs a query that returns a single value.
     fn one(&mut self, name: Name, sql: &str) -> String {
         let rows = self.query(name, sql).unwrap_or_else(|e| panic!("{name}: {sql}: {e}"));
         assert!(rows.len() == 1 && rows[0].len() == 1, "{name}: {sql}: {rows:?}");
         rows[0][0].clone()
     }
 
-    /// The only value of a query, a position.
+    /// Evaluates an SQL expression that returns an LSN.
     fn position(&mut self, name: Name, what: &str) -> Option<Lsn> {
         self.one(name, &format!("SELECT {what} - '0/0'")).parse().ok()
     }
 
-    /// The process of a server.
+    /// Finds a process of a server.
     fn process(&mut self, name: Name, process: Process) -> Proc {
         if let Some((.., found)) = self.frozen.iter().find(|f| f.0 == name && f.1 == process) {
             return *found;
@@ -158,7 +159,7 @@ impl Live {
         Proc::find(pid).expect("a process")
     }
 
-    /// The last lines that a server has logged.
+    /// Returns the last lines of a server's log.
     fn log(&self, name: Name) -> String {
         let path = self.place.root().join(format!("{name}.log"));
         let text = std::fs::read_to_string(path).unwrap_or_default();
@@ -167,7 +168,7 @@ impl Live {
         lines[lines.len().saturating_sub(40)..].join("\n")
     }
 
-    /// The postmaster's end, if it has come.
+    /// Checks whether the postmaster has exited, and reaps it if so.
     fn ended(&mut self, name: Name) -> bool {
         let server = self.server(name);
         let running = server.postmaster.as_mut().is_some_and(|p| p.try_wait().unwrap().is_none());

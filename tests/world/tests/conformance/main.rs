@@ -1,18 +1,18 @@
-//! The model tells the truth: every rule of the modelled PostgreSQL, on the model and on the real
-//! one.
+//! Conformance tests: check every rule of the simulated PostgreSQL against both the model and a
+//! real server.
 //!
-//! A rule is a *scenario*: a function over [`Servers`], written once. [`conformance`] makes two tests of
-//! each, `real::name` and `model::name`. Where the two disagree, the model is wrong.
+//! Each rule is a *scenario*: a function over [`Servers`], written once. [`conformance`] generates
+//! two tests for each, `real::name` and `model::name`. If they disagree, the model is wrong.
 //!
-//! The real servers are those of `PGBIN`, or else the newest below `/usr/lib/postgresql`. They
-//! refuse root: as root, they run as the user `postgres`.
+//! The real servers come from `PGBIN`, or else from the newest version below `/usr/lib/postgresql`.
+//! PostgreSQL refuses to run as root, so under root they run as the user `postgres`.
 
 mod live;
 mod modelled;
 mod scenarios;
 mod servers;
 
-/// Makes the two lists of tests, from one list of scenarios.
+/// Generates both sets of tests from one list of scenarios.
 macro_rules! conformance {
     ($($file:ident { $($name:ident),+ $(,)? })+) => {
         /// Scenarios on real servers.
@@ -25,7 +25,7 @@ macro_rules! conformance {
             )+)+
         }
 
-        /// The same scenarios on the model.
+        /// Scenarios on the model.
         mod model {
             $($(
                 #[test]
@@ -35,7 +35,7 @@ macro_rules! conformance {
             )+)+
         }
 
-        /// The scenarios that have tests, file by file.
+        /// The scenarios that have tests, by file.
         const LISTED: &[(&str, &str, &[&str])] = &[$((
             stringify!($file),
             include_str!(concat!("scenarios/", stringify!($file), ".rs")),
@@ -128,8 +128,8 @@ conformance! {
     }
 }
 
-/// The lists of `real` and of `model` are one list by construction; this is its other half: no
-/// scenario is without its tests.
+/// Checks that no scenario is missing from the list. The macro already ensures that `real` and
+/// `model` have the same tests.
 #[test]
 fn every_scenario_is_listed() {
     for (file, source, listed) in LISTED {

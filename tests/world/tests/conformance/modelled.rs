@@ -1,4 +1,4 @@
-//! Servers of the model, in their laboratory: a network that takes no time.
+//! Conformance backend that runs simulated servers in the test harness, on a zero-latency network.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -16,13 +16,13 @@ use crate::servers::{
     Commit, Control, Lsn, Name, Outcome, Play, Process, Rewound, Sender, Servers, Slot, Write,
 };
 
-/// What a time-out is set to where nothing is to time out.
+/// Timeout value that effectively disables a timeout.
 const NEVER: Duration = Duration::from_secs(86_400);
 
-/// Servers of the model.
+/// The simulated servers of one test.
 pub struct Modelled {
     harness: Harness,
-    /// What `initdb` made: every server descends from it.
+    /// Result of `initdb`, from which every server is copied.
     template: DataDir,
     writes: Vec<Statement>,
 }
@@ -35,7 +35,6 @@ struct Statement {
 }
 
 impl Modelled {
-    /// No server yet.
     pub fn new() -> Self {
         let mut harness = Harness::new();
         harness.initdb("template");
@@ -54,7 +53,7 @@ impl Modelled {
         self.harness.status(name).unwrap_or_else(|e| panic!("{name}: {e}"))
     }
 
-    /// Changes a server past the harness.
+    /// Changes a server directly, bypassing the harness, then lets the effects happen.
     fn with<T>(
         &mut self,
         name: Name,
@@ -395,7 +394,7 @@ impl Servers for Modelled {
     }
 }
 
-/// Reads `ANY 2 (b, c)`; nothing is nobody.
+/// Parses a list such as `ANY 2 (b, c)`. An empty string gives `None`.
 fn parse_names(text: &str) -> Option<SyncNames> {
     let (method, rest) = text.split_once(' ')?;
     let (count, names) = rest.split_once(" (").expect("a list");

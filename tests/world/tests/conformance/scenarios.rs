@@ -1,5 +1,5 @@
-//! The rules, one scenario each. Each names the place where PostgreSQL says so: a section of its
-//! manual, or a source file with the function.
+//! Conformance scenarios, one for each rule of PostgreSQL. Each cites its source: a section of the
+//! manual, or a source file and function.
 
 pub mod orphans;
 pub mod rewinds;

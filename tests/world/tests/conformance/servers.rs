@@ -1,69 +1,66 @@
-//! What a scenario can do with servers, be they real ones or those of the model.
+//! The interface through which conformance scenarios drive real or simulated servers, and helpers
+//! for waiting.
 //!
-//! Owns the words of the scenarios and the ways to wait. A server is known by its name, which is
-//! its `application_name` at the server that it follows, too. All servers of a test descend from
-//! one data directory, so that they have one system identifier.
+//! A server's name is also its `application_name` on its upstream. All servers of a test are copied
+//! from one data directory, so they share a system identifier.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// The name of a server.
 pub type Name = &'static str;
 
-/// A position in the WAL.
 pub type Lsn = u64;
 
-/// Longest time that anything here may take, by the clock of the servers.
+/// Timeout of every wait, by the servers' clock.
 const LONG: Duration = Duration::from_secs(15);
 
-/// How long a thing that must not happen is waited for, where nothing that can be seen comes
-/// after it.
+/// How long to watch for something that must not happen, if no observable event follows it.
 const SETTLED: Duration = Duration::from_millis(400);
 
 /// The setting `synchronous_commit` of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Commit {
-    /// Waits for the standbys that `synchronous_standby_names` asks for.
+    /// Waits for the standbys that `synchronous_standby_names` requires.
     On,
-    /// Waits for its own disk only.
+    /// Waits for the local flush only.
     Local,
-    /// Waits for nothing.
+    /// Does not wait.
     Off,
 }
 
-/// A write in a session of its own.
+/// Handle of a write in its own session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Write(pub usize);
 
-/// How a write ended, as its client saw it.
+/// Outcome of a write as seen by its client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// The command completed, without a word beside it.
+    /// The command completed without a warning.
     Acknowledged,
-    /// The command completed with a warning: the wait for the standbys was cancelled.
+    /// The command completed with a warning: the wait for the standbys was canceled.
     Warned,
     /// The server reported an error: nothing was committed.
     Refused,
-    /// The connection ended without an answer.
+    /// The connection closed without a reply.
     Lost,
 }
 
-/// A walsender, as its server shows it.
+/// A row of `pg_stat_replication`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sender {
-    /// Tells it from others that serve the same standby.
+    /// Distinguishes walsenders that serve the same standby.
     pub id: i64,
-    /// Whom it serves.
+    /// Name of the standby.
     pub standby: String,
-    /// How far the standby said that it has flushed.
+    /// Flush LSN reported by the standby.
     pub flushed: Option<Lsn>,
-    /// How far the standby said that it has replayed.
+    /// Replay LSN reported by the standby.
     pub replayed: Option<Lsn>,
-    /// How far the walsender has sent.
+    /// LSN up to which WAL was sent.
     pub sent: Option<Lsn>,
-    /// `sync_priority`: its own view of whether it is in the list.
+    /// Whether `sync_priority` is positive: the walsender's own view of whether it is listed.
     pub listed: bool,
-    /// Whether it has sent all that there is.
+    /// Whether it has caught up (state `streaming`).
     pub streaming: bool,
 }
 
@@ -72,182 +69,177 @@ pub struct Sender {
 pub enum Process {
     /// The walsender with this id.
     Sender(i64),
-    /// The walreceiver.
     Receiver,
-    /// The walwriter: who flushes what no commit waits for.
+    /// The walwriter, which flushes WAL that no commit waits for.
     Flusher,
-    /// The checkpointer. It also tells the others whether `synchronous_standby_names` is empty.
+    /// The checkpointer. It also publishes whether `synchronous_standby_names` is empty.
     Checkpointer,
     /// The backend of a write.
     Backend(Write),
-    /// The postmaster, who opens sessions.
     Postmaster,
 }
 
-/// What a control file says.
+/// Selected fields of `pg_control`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Control {
     /// The timeline of the last checkpoint, or restartpoint.
     pub timeline: u32,
-    /// Where the record of that checkpoint begins.
+    /// Start LSN of that checkpoint's record.
     pub checkpoint: Lsn,
-    /// Whether the server was shut down in order (as a primary or as a standby).
+    /// Whether the server was shut down cleanly, as a primary or a standby.
     pub shut_down: bool,
 }
 
 /// A replication slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Slot {
-    /// The walsender that uses it.
+    /// ID of the walsender that holds the slot.
     pub user: Option<i64>,
-    /// The oldest WAL that it keeps.
+    /// The slot's `restart_lsn`.
     pub restart: Option<Lsn>,
 }
 
-/// How a rewind ended.
+/// Result of `pg_rewind`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Rewound {
-    /// It saw no divergence and changed nothing.
+    /// No divergence was found, and nothing was changed.
     NotRequired,
-    /// The directory is the source's, to be recovered from the last common checkpoint.
+    /// The directory has the source's data, and must recover from the last common checkpoint.
     Done,
-    /// It failed; what it said.
+    /// Failed with this message.
     Failed(String),
 }
 
-/// Servers with a common origin. Operations on a server that cannot serve them panic.
+/// A set of servers with a common origin. An operation panics if the server cannot perform it.
 pub trait Servers {
-    // --- a server's life -----------------------------------------------------------------
+    // --- server lifecycle ----------------------------------------------------------------
 
-    /// Makes a primary with an empty table and starts it.
+    /// Creates and starts a primary with an empty table.
     fn primary(&mut self, name: Name);
-    /// Makes a standby of `of` as the primary was when it was made, and starts it. WAL that came
-    /// later is streamed.
+    /// Creates and starts a standby from the primary's initial state. Later WAL is streamed.
     fn standby(&mut self, name: Name, of: Name);
-    /// Starts a server and waits until it accepts sessions; why not, if it ends instead.
+    /// Starts a server and waits until it accepts sessions. Returns its log if it exits instead.
     fn start(&mut self, name: Name) -> Result<(), String>;
-    /// Starts a server, which may accept sessions some time, or never.
+    /// Starts a server without waiting for it to accept sessions.
     fn launch(&mut self, name: Name);
-    /// Whether its postmaster runs.
+    /// Checks whether the postmaster is running.
     fn runs(&mut self, name: Name) -> bool;
-    /// Whether a new session is opened. Unlike [`Servers::accepts`] it does not use one that is held.
+    /// Checks whether a new session can be opened. Unlike [`Servers::accepts`], it never reuses
+    /// one.
     fn connects(&mut self, name: Name) -> bool;
-    /// Whether it accepts sessions.
+    /// Checks whether the server accepts queries.
     fn accepts(&mut self, name: Name) -> bool;
-    /// Whether a process of it is left.
+    /// Checks whether any process of the server is left.
     fn has_processes(&mut self, name: Name) -> bool;
-    /// Asks for a fast shutdown and does not wait for it.
+    /// Requests a fast shutdown without waiting for it.
     fn stop(&mut self, name: Name);
-    /// Kills all processes of it at once. What is on its disk stays.
+    /// Kills all processes of the server at once. Its files remain.
     fn kill(&mut self, name: Name);
-    /// Kills the postmaster alone.
+    /// Kills only the postmaster.
     fn behead(&mut self, name: Name);
-    /// Kills one process, that is not the postmaster.
+    /// Kills one process other than the postmaster.
     fn murder(&mut self, name: Name, process: Process);
     /// Sets `restart_after_crash` and reloads.
     fn set_restart_after_crash(&mut self, name: Name, on: bool);
-    /// Sets `wal_keep_size` to nothing and reloads.
+    /// Sets `wal_keep_size` to 0 and reloads.
     fn keep_no_wal(&mut self, name: Name);
     /// Stops a process, as SIGSTOP does, while it holds no lock.
     fn freeze(&mut self, name: Name, process: Process);
-    /// Lets a stopped process go on.
+    /// Continues a stopped process.
     fn thaw(&mut self, name: Name, process: Process);
-    /// Ends a process in order, as SIGTERM does.
+    /// Terminates a process cleanly, as SIGTERM does.
     fn end(&mut self, name: Name, process: Process);
 
     // --- replication ---------------------------------------------------------------------
 
-    /// Sets whom a standby follows, or that it follows nobody; takes effect at once where it
-    /// runs. A server that is stopped starts as a standby from now on.
+    /// Sets or clears a standby's upstream, with immediate effect if it is running. A stopped
+    /// server starts as a standby from now on.
     fn follow(&mut self, name: Name, of: Option<Name>);
-    /// Takes a base backup of a running server for a new one, with the WAL that it needs, and
-    /// gives the position of its end. The copy is stopped, and follows nobody.
+    /// Creates a server from a base backup of a running one, including the required WAL, and
+    /// returns the backup's end LSN. The new server is stopped and has no upstream.
     fn backup(&mut self, name: Name, of: Name) -> Lsn;
-    /// Tells a server to promote itself, as `pg_ctl promote` does, and does not wait.
+    /// Requests a promotion, as `pg_ctl promote` does, without waiting.
     fn ask_promotion(&mut self, name: Name);
-    /// Promotes a standby, waits until it is a primary, and gives its timeline.
+    /// Promotes a standby, waits until it is a primary, and returns its timeline.
     fn promote(&mut self, name: Name) -> u32;
     /// Sets `synchronous_standby_names` and reloads. Returns when new sessions see it; other
     /// processes may see it later.
     fn set_names(&mut self, name: Name, names: &str);
-    /// Sets `synchronous_standby_names`, asks for a reload, and does not wait for it.
+    /// Sets `synchronous_standby_names` and requests a reload without waiting.
     fn set_names_later(&mut self, name: Name, names: &str);
-    /// Makes replay stop before the next record.
+    /// Pauses replay before the next record.
     fn pause_replay(&mut self, name: Name);
-    /// Lets replay go on.
     fn resume_replay(&mut self, name: Name);
-    /// Makes a slot for a standby at the server that it follows, and lets it use the slot.
+    /// Creates a slot for a standby on its upstream, and makes the standby use it.
     fn use_slot(&mut self, standby: Name, of: Name);
-    /// The slot of a standby.
+    /// Returns the slot of `standby` on the server `name`.
     fn slot(&mut self, name: Name, standby: Name) -> Slot;
-    /// Its walsenders.
     fn senders(&mut self, name: Name) -> Vec<Sender>;
-    /// Whether a walreceiver is there.
+    /// Checks whether a walreceiver is running.
     fn receives(&mut self, name: Name) -> bool;
-    /// How far the WAL is on the own disk: of a primary what it wrote, of a standby what it
-    /// received since it started.
+    /// Returns the flush LSN of a primary, or the LSN that a standby has received since it started.
     fn flushed(&mut self, name: Name) -> Option<Lsn>;
-    /// How far a primary has written records, flushed or not.
+    /// Returns a primary's insert LSN, including unflushed WAL.
     fn inserted(&mut self, name: Name) -> Lsn;
-    /// How far a standby has replayed.
+    /// Returns a standby's replay LSN.
     fn replayed(&mut self, name: Name) -> Lsn;
-    /// Whether it is a standby.
     fn in_recovery(&mut self, name: Name) -> bool;
 
     // --- the disk ------------------------------------------------------------------------
 
-    /// Does a checkpoint (a restartpoint on a standby) and waits for it.
+    /// Runs a checkpoint (a restartpoint on a standby) and waits for it.
     fn checkpoint(&mut self, name: Name);
-    /// The timeline of the last checkpoint of a running server.
+    /// Returns the timeline of a running server's last checkpoint.
     fn checkpoint_timeline(&mut self, name: Name) -> u32;
-    /// The control file of a server that is stopped.
+    /// Reads the control file of a stopped server.
     fn control(&mut self, name: Name) -> Control;
-    /// Zeroes the WAL of a stopped server from one position up to another, or up to its end.
+    /// Zeroes a stopped server's WAL from `from` up to `to`, or up to its end.
     fn tear(&mut self, name: Name, from: Lsn, to: Option<Lsn>);
-    /// The timelines whose history files it has.
+    /// Returns the timelines for which the server has history files.
     fn histories(&mut self, name: Name) -> BTreeSet<u32>;
-    /// Puts a history file in its place that says that `timeline` began at `fork` of timeline 1.
+    /// Plants a history file stating that `timeline` forked from timeline 1 at `fork`.
     fn place_history(&mut self, name: Name, timeline: u32, fork: Lsn);
     /// Rewinds a stopped server to a running one.
     fn rewind(&mut self, name: Name, source: Name) -> Rewound;
-    /// Begins to rewind a stopped server to a running one, and kills it while data is copied.
+    /// Starts rewinding a stopped server to a running one, and kills the rewind while it copies
+    /// data.
     fn rewind_halfway(&mut self, name: Name, source: Name);
 
     // --- sessions ------------------------------------------------------------------------
 
-    /// Opens a session that is to insert a row.
+    /// Opens a session that will insert a row.
     fn prepare(&mut self, name: Name, row: i64, commit: Commit) -> Write;
-    /// Lets a session that was opened write although its transactions are read-only by default.
+    /// Makes the write's session writable despite `default_transaction_read_only`.
     fn override_read_only(&mut self, write: Write);
-    /// Sends the insertion, and does not wait for the answer.
+    /// Sends the insert without waiting for the reply.
     fn send(&mut self, write: Write);
-    /// Inserts rows in one transaction, waiting for no standby. A thousand of them fill somewhat
-    /// more than one segment of WAL.
+    /// Inserts rows in one transaction without waiting for standbys. A thousand rows fill slightly
+    /// more than one WAL segment.
     fn fill(&mut self, name: Name, rows: std::ops::Range<i64>);
     /// Sets `default_transaction_read_only` and reloads.
     fn set_read_only(&mut self, name: Name, on: bool);
-    /// How a write ended; `None` while there is no answer.
+    /// Returns the outcome of a write, or `None` while it is pending.
     fn outcome(&mut self, write: Write) -> Option<Outcome>;
-    /// Whether a write waits for standbys.
+    /// Checks whether a write is waiting for standbys.
     fn waits(&mut self, write: Write) -> bool;
     /// Cancels a write, as a client does.
     fn cancel(&mut self, write: Write);
-    /// The rows that a new session reads.
+    /// Returns the rows visible to a new session.
     fn rows(&mut self, name: Name) -> BTreeSet<i64>;
-    /// Writes a WAL record that is flushed, and waits for no standby.
+    /// Writes and flushes a WAL record without waiting for standbys.
     fn nudge(&mut self, name: Name);
 
     // --- time ----------------------------------------------------------------------------
 
-    /// The time since the test began, by the clock of the servers.
+    /// Returns the time since the start of the test, by the servers' clock.
     fn now(&self) -> Duration;
-    /// Lets a moment go by.
+    /// Lets one polling interval pass.
     fn pass(&mut self);
 }
 
-/// Ways to wait, and short words for what scenarios do often.
+/// Wait helpers and shorthands for conformance scenarios.
 pub trait Play: Servers + Sized {
-    /// Waits until `seen` gives a value.
+    /// Polls until the closure returns a value.
     fn until<T>(&mut self, what: &str, mut seen: impl FnMut(&mut Self) -> Option<T>) -> T {
         let began = self.now();
         loop {
@@ -259,12 +251,12 @@ pub trait Play: Servers + Sized {
         }
     }
 
-    /// Waits until `holds`.
+    /// Waits until a condition holds.
     fn await_that(&mut self, what: &str, mut holds: impl FnMut(&mut Self) -> bool) {
         self.until(what, |s| holds(s).then_some(()));
     }
 
-    /// Sees to it that `holds` does so for a while.
+    /// Asserts that a condition keeps holding for a while.
     fn stays(&mut self, what: &str, mut holds: impl FnMut(&mut Self) -> bool) {
         let began = self.now();
         while self.now() - began < SETTLED {
@@ -273,20 +265,20 @@ pub trait Play: Servers + Sized {
         }
     }
 
-    /// Waits for the answer to a write.
+    /// Waits for the outcome of a write.
     fn answer(&mut self, write: Write) -> Outcome {
         self.until("the write has its answer", |s| s.outcome(write))
     }
 
-    /// Opens a session and inserts a row; does not wait for the answer.
+    /// Opens a session and inserts a row without waiting for the reply.
     fn insert(&mut self, name: Name, row: i64, commit: Commit) -> Write {
         let write = self.prepare(name, row, commit);
         self.send(write);
         write
     }
 
-    /// Waits for the answer to a write, while WAL goes on to be written: walsenders look at
-    /// waiters when their standbys reply.
+    /// Waits for the outcome of a write while generating WAL, because walsenders check waiters only
+    /// when their standbys reply.
     fn answer_with_traffic(&mut self, name: Name, write: Write) -> Outcome {
         self.until("the write has its answer", |s| {
             s.nudge(name);
@@ -294,7 +286,7 @@ pub trait Play: Servers + Sized {
         })
     }
 
-    /// Sees to it that a write goes on to wait while WAL goes on to be written.
+    /// Asserts that a write keeps waiting while more WAL is generated.
     fn waits_on(&mut self, name: Name, write: Write) {
         self.stays("the write waits", |s| {
             s.nudge(name);
@@ -302,18 +294,18 @@ pub trait Play: Servers + Sized {
         });
     }
 
-    /// Waits until a server has ended.
+    /// Waits until all processes of a server have exited.
     fn ends(&mut self, name: Name) {
         self.await_that("the server has ended", |s| !s.runs(name) && !s.has_processes(name));
     }
 
-    /// Waits until a standby shows these rows.
+    /// Waits until a server shows exactly these rows.
     fn shows(&mut self, name: Name, rows: &[i64]) {
         let wanted: BTreeSet<i64> = rows.iter().copied().collect();
         self.await_that("the server shows the rows", |s| s.rows(name) == wanted);
     }
 
-    /// Inserts a row and waits for its acknowledgement.
+    /// Inserts a row and waits for its acknowledgment.
     fn put(&mut self, name: Name, row: i64) {
         let write = self.insert(name, row, Commit::On);
         assert_eq!(self.answer(write), Outcome::Acknowledged, "row {row} on {name}");
@@ -325,14 +317,14 @@ pub trait Play: Servers + Sized {
         assert_eq!(self.answer(write), Outcome::Acknowledged, "row {row} on {name}");
     }
 
-    /// Inserts a row and waits until it waits for standbys.
+    /// Inserts a row and returns once its commit is waiting for standbys.
     fn put_waiting(&mut self, name: Name, row: i64) -> Write {
         let write = self.insert(name, row, Commit::On);
         self.await_that("the write waits for standbys", |s| s.waits(write));
         write
     }
 
-    /// The one walsender at `name` that serves `standby`.
+    /// Returns the only walsender on `name` that serves `standby`.
     fn sender(&mut self, name: Name, standby: Name) -> Sender {
         let mut all = self.senders(name);
         all.retain(|s| s.standby == standby);
@@ -340,7 +332,7 @@ pub trait Play: Servers + Sized {
         all.remove(0)
     }
 
-    /// Waits until `name` knows that `standby` has flushed all that `name` has.
+    /// Waits until `name` knows that `standby` has flushed all of its WAL.
     fn caught_up(&mut self, name: Name, standby: Name) {
         let target = self.flushed(name);
         self.await_that("the standby has flushed all", |s| {
@@ -350,13 +342,13 @@ pub trait Play: Servers + Sized {
         });
     }
 
-    /// Waits until `standby` has replayed all that `name` has.
+    /// Waits until `standby` has replayed all WAL of `name`.
     fn replayed_all(&mut self, name: Name, standby: Name) {
         let target = self.flushed(name).expect("a primary has a position");
         self.await_that("the standby has replayed all", |s| s.replayed(standby) >= target);
     }
 
-    /// Makes a primary `a` with these standbys, all caught up.
+    /// Creates a primary `a` with these standbys, all caught up.
     fn cluster(&mut self, standbys: &[Name]) {
         self.primary("a");
         for standby in standbys {
@@ -367,8 +359,8 @@ pub trait Play: Servers + Sized {
         }
     }
 
-    /// Sets the names and waits until the walsenders of exactly `listed` say that they are in
-    /// the list.
+    /// Sets `synchronous_standby_names`, and waits until exactly the walsenders of `listed` report
+    /// being in the list.
     fn names(&mut self, name: Name, names: &str, listed: &[Name]) {
         self.set_names(name, names);
         self.await_that("the walsenders have the new list", |s| {

@@ -1,4 +1,4 @@
-//! The executor: what production code may rely on in a simulated world.
+//! Tests of the simulation's executor: the guarantees that production code may rely on.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
@@ -22,7 +22,7 @@ fn seconds(n: u64) -> Duration {
     Duration::from_secs(n)
 }
 
-/// Counts seconds of its machine's clock for ever.
+/// Counts the seconds of its machine's clock forever.
 async fn count(to: Arc<AtomicU32>) {
     loop {
         SimRuntime::sleep(seconds(1)).await;
@@ -78,7 +78,7 @@ fn a_stopped_scope_goes_on_where_it_was() {
     assert_eq!(ticks.load(Ordering::Relaxed), 2);
     exec::resume(scope);
     world.run_until(12 * SECOND, &mut || true);
-    // The one that was due fires late; the next is a second after it.
+    // The overdue timer fires late, and the next one a second after it.
     assert_eq!(ticks.load(Ordering::Relaxed), 4);
 }
 
@@ -171,7 +171,8 @@ fn a_crash_ends_all_processes_and_begins_boot_time_anew() {
     assert_eq!(ticks.load(Ordering::Relaxed), 2);
 }
 
-/// Tasks on two machines that draw, wait, and talk over a channel.
+/// Runs tasks on several machines that draw random numbers, sleep, and use a channel. Returns the
+/// trace hash.
 fn run(seed: u64) -> u64 {
     let world = World::new(seed);
     let (tx, mut rx) = tokio::sync::mpsc::unbounded_channel();
@@ -206,7 +207,7 @@ fn a_seed_is_one_run() {
     assert_ne!(run(1), run(2));
 }
 
-/// The same in a fresh process: nothing of this one is in it.
+/// A seed gives the same run in a fresh process, so no state of this process affects it.
 #[test]
 fn a_seed_is_one_run_in_every_process() {
     const CHILD: &str = "QUORATE_WORLD_HASH";

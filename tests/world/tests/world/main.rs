@@ -1,4 +1,5 @@
-//! The simulated world by itself. One program, since each would be linked with everything again.
+//! Tests of the simulated world itself. They are one binary, to avoid linking all dependencies
+//! several times.
 
 mod exec;
 mod net;

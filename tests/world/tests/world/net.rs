@@ -1,4 +1,5 @@
-//! The network: what production code and the modelled PostgreSQL may rely on, and what not.
+//! Tests of the simulated network: what production code and the simulated PostgreSQL may and may
+//! not rely on.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -17,7 +18,7 @@ fn ms(n: u64) -> Duration {
     Duration::from_millis(n)
 }
 
-/// Two machines with a process each.
+/// Two machines with one process each.
 struct Two {
     world: World,
     a: MachineId,
@@ -34,7 +35,7 @@ fn two(seed: u64) -> Two {
 }
 
 impl Two {
-    /// A call from the client, with how long it took in microseconds.
+    /// Makes a call from the client. Returns its result and its duration in microseconds.
     fn call(&self, deadline: Duration) -> (Result<Vec<u8>, Failure>, u64) {
         let b = self.b;
         let task = self.world.spawn(self.client, async move {
@@ -45,7 +46,7 @@ impl Two {
         self.world.block_on(task).unwrap()
     }
 
-    /// A connection between the two, by the client.
+    /// Opens a connection from the client to the server, and returns both ends.
     fn connected(&self) -> (Connection, Connection) {
         let mut incoming = net::listen(self.server, PORT);
         let b = self.b;
@@ -61,7 +62,8 @@ impl Two {
     }
 }
 
-/// Answers with the request, after a while, and counts begun and finished requests.
+/// Returns a handler that echoes the request after a delay, and counts started and finished
+/// requests.
 fn echo(after: Duration, begun: &Arc<AtomicU32>, finished: &Arc<AtomicU32>) -> Handler {
     let (begun, finished) = (begun.clone(), finished.clone());
     Arc::new(move |_, request| {
@@ -116,7 +118,7 @@ fn nobody_there_is_told_at_once_and_silence_takes_the_deadline() {
     assert_eq!(t.call(ms(100)), (Err(Failure::TimedOut), 100_000));
     assert_eq!(seen(&begun), 0);
     net::cut(t.a, t.b, false);
-    // One way only: carried out, and not answered.
+    // With only the return path cut, the request is executed but no reply arrives.
     net::cut(t.b, t.a, true);
     assert_eq!(t.call(ms(100)), (Err(Failure::TimedOut), 100_000));
     assert_eq!(seen(&finished), 1);
@@ -124,9 +126,10 @@ fn nobody_there_is_told_at_once_and_silence_takes_the_deadline() {
     net::set_off(t.b, true);
     assert_eq!(t.call(ms(100)), (Err(Failure::TimedOut), 100_000));
     net::set_off(t.b, false);
-    // Stopped: the kernel takes it, nobody answers, and it is carried out in the end.
+    // A paused server: the kernel accepts the request, no reply comes, and it is executed after the
+    // resume.
     exec::pause(t.server);
-    // A cut hides from it that the caller gives up.
+    // A cut hides the caller's cancellation from the server.
     let (a, b) = (t.a, t.b);
     exec::at(exec::now() + SECOND / 20, move || net::cut(a, b, true));
     assert_eq!(t.call(ms(100)), (Err(Failure::TimedOut), 100_000));
@@ -168,7 +171,7 @@ fn what_a_handler_holds_goes_with_its_process() {
     assert_eq!(Arc::strong_count(&held), 2);
     exec::kill(t.server);
     assert_eq!(Arc::strong_count(&held), 1);
-    // The next life serves at the same port; the end of the one before took nothing from it.
+    // A restarted server uses the same port, unaffected by the exit of its predecessor.
     let next = t.world.scope(t.b, "server");
     net::serve(next, PORT, echo(ms(1), &held, &count()));
     assert!(t.call(ms(100)).0.is_ok());
@@ -182,7 +185,7 @@ fn a_caller_that_gives_up_takes_its_handlers_along() {
     assert_eq!(t.call(ms(100)).0, Err(Failure::TimedOut));
     t.run_for(ms(1000));
     assert_eq!((seen(&begun), seen(&finished)), (1, 0));
-    // A cut hides it from them.
+    // A cut hides the cancellation from the handlers.
     let (a, b) = (t.a, t.b);
     exec::at(exec::now() + SECOND / 20, move || net::cut(a, b, true));
     assert_eq!(t.call(ms(100)).0, Err(Failure::TimedOut));
@@ -216,7 +219,7 @@ fn loss_duplication_and_delay_happen_as_often_as_they_should() {
     distinct.sort_unstable();
     distinct.dedup();
     assert!((7_800..8_200).contains(&distinct.len()), "{} of 10000 arrived", distinct.len());
-    // A copy may be lost as well.
+    // A duplicate may be lost as well.
     let twice = order.len() - distinct.len();
     assert!((520..760).contains(&twice), "{twice} arrived twice");
     assert!(order.windows(2).any(|pair| pair[0] > pair[1]), "none overtook another");
@@ -256,7 +259,7 @@ fn lanes_are_cut_alone_and_cuts_are_counted() {
     assert!(t.call(ms(50)).0.is_ok());
 }
 
-/// One link's draws do not shift another's.
+/// Random draws on one link do not affect those on another.
 #[test]
 fn links_draw_for_themselves() {
     let arrivals = |other: bool| {
@@ -317,7 +320,7 @@ fn a_stream_stalls_while_it_is_cut_and_breaks_after_long() {
     net::cut(t.a, t.b, false);
     assert_eq!(t.world.block_on(theirs.receive()), Ok(b"late".to_vec()));
 
-    // Only the way back: it arrives, and the sender does not know.
+    // With only the return path cut, the data arrives but the sender gets no acknowledgment.
     net::cut(t.b, t.a, true);
     ours.send(b"heard".to_vec()).unwrap();
     assert_eq!(t.world.block_on(theirs.receive()), Ok(b"heard".to_vec()));
@@ -326,7 +329,7 @@ fn a_stream_stalls_while_it_is_cut_and_breaks_after_long() {
     let waited = Duration::from_nanos(exec::now() - since);
     assert!(waited >= net::GIVE_UP && waited < net::GIVE_UP + ms(10_000), "{waited:?}");
     assert_eq!(ours.send(vec![]), Err(StreamEnd::TimedOut));
-    // Who only waits learns nothing, however long.
+    // A peer that only waits never notices.
     t.run_for(ms(600_000));
     assert!(!theirs.is_closed());
     net::cut(t.b, t.a, false);
@@ -348,7 +351,7 @@ fn the_end_of_a_process_is_told_behind_what_it_sent() {
     assert!(t.world.block_on(task).is_err());
     assert_eq!(t.world.block_on(theirs.receive()), Ok(b"last words".to_vec()));
     assert_eq!(t.world.block_on(theirs.receive()), Err(StreamEnd::Closed));
-    // What is sent to it is taken, and answered with a reset.
+    // A send to the dead peer succeeds, and is answered with a reset.
     theirs.send(b"hello?".to_vec()).unwrap();
     t.run_for(ms(100));
     assert_eq!(theirs.send(vec![]), Err(StreamEnd::Reset));
@@ -364,7 +367,8 @@ fn a_process_that_dies_with_something_unread_resets() {
     assert_eq!(t.world.block_on(theirs.receive()), Err(StreamEnd::Reset));
 }
 
-/// What a machine had not delivered when its power failed never arrives, whatever is mended later.
+/// Data that a machine had not delivered when it lost power never arrives, even after the link is
+/// restored.
 #[test]
 fn a_machine_without_power_delivers_nothing_more() {
     let t = two(14);
@@ -381,7 +385,7 @@ fn a_machine_without_power_delivers_nothing_more() {
     net::cut(t.a, t.b, false);
     t.run_for(ms(60_000));
     assert!(!theirs.is_closed(), "nobody told it");
-    // It boots, and does not know the connection any more.
+    // The machine reboots and no longer knows the connection.
     net::set_off(t.a, false);
     t.run_for(ms(60_000));
     assert!(!theirs.is_closed(), "it has not asked");
@@ -389,7 +393,7 @@ fn a_machine_without_power_delivers_nothing_more() {
     assert_eq!(t.world.block_on(theirs.receive()), Err(StreamEnd::Reset));
 }
 
-/// What was on the wire when the power failed does.
+/// Data already in transit when the power failed still arrives.
 #[test]
 fn what_is_on_the_wire_arrives() {
     let t = two(15);
@@ -443,7 +447,7 @@ fn connecting_is_refused_or_takes_its_patience() {
     assert_eq!(outcome, Err(Refused::TimedOut));
     assert!(at > SECOND);
     net::cut(t.b, t.a, false);
-    // A kernel takes connections for a process that is stopped, and not for one that is gone.
+    // The kernel accepts connections for a paused process, but not for a dead one.
     let _incoming = net::listen(t.server, PORT);
     exec::pause(t.server);
     assert_eq!(t.world.block_on(dial(ms(1_000))).unwrap().0, Ok(t.b));

@@ -1,4 +1,4 @@
-//! The rules of PostgreSQL that the model has, one test each.
+//! Tests of the simulated PostgreSQL, one for each rule that it models.
 
 mod commits;
 mod ends;
@@ -7,7 +7,7 @@ mod tools;
 
 use quorate_world::pg::{Harness, SyncNames};
 
-/// A primary `a` with standbys, each of which has a slot; commits wait for nobody.
+/// Creates a primary `a` with asynchronous standbys, each with a slot.
 pub fn fleet(standbys: &[&str]) -> Harness {
     let mut harness = Harness::new();
     harness.initdb("a");
@@ -18,7 +18,7 @@ pub fn fleet(standbys: &[&str]) -> Harness {
     harness
 }
 
-/// The same; commits wait for `count` of the standbys.
+/// Creates a primary `a` whose commits wait for any `count` of its standbys.
 pub fn synchronous_fleet(standbys: &[&str], count: usize) -> Harness {
     let mut harness = fleet(standbys);
     harness.synchronous("a", Some(SyncNames::any(count, standbys.iter().copied())));

@@ -1,4 +1,4 @@
-//! Recovery targets on an abandoned timeline whose WAL has expired.
+//! Tests of recovery targets on an abandoned timeline whose WAL has expired.
 
 use quorate_postgres::history::History;
 use quorate_types::{Lsn, SystemId, Timeline, WallMillis};

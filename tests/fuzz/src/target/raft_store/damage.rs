@@ -1,4 +1,4 @@
-//! What a bad disk does.
+//! Simulated disk corruption of the Raft store.
 
 use std::ops::ControlFlow;
 
@@ -8,26 +8,21 @@ use quorate_raft::record;
 
 use crate::input::Input;
 
-/// What was done.
+/// Corruption that was injected.
 #[derive(Debug)]
 pub enum Damage {
-    /// A value has other bytes now.
+    /// The bytes of a value changed.
     Changed {
-        /// Where.
+        /// Key space and key, for messages.
         place: String,
     },
-    /// A key is gone.
-    Lost {
-        /// The part of the database.
-        space: Space,
-        /// The key.
-        key: Vec<u8>,
-    },
-    /// A value was replaced by another one with a right checksum: no disk does that.
+    /// A key was deleted.
+    Lost { space: Space, key: Vec<u8> },
+    /// A value was replaced by another with a valid checksum, which no real disk does.
     Replaced,
 }
 
-/// Does one; `None` where it changes nothing.
+/// Injects one corruption. Returns `None` if nothing changed.
 pub fn inflict(input: &mut Input<'_>, engine: &KvMem) -> Option<Damage> {
     let mut all = Vec::new();
     for space in [Space::Meta, Space::Log, Space::State] {
@@ -70,7 +65,7 @@ pub fn inflict(input: &mut Input<'_>, engine: &KvMem) -> Option<Damage> {
             changed(value.get(..length).unwrap_or_default().to_vec())
         }
         5 => {
-            // The value of another place.
+            // Use the value of another key.
             let (_, _, other) = input.pick(&all);
             changed(other)
         }

@@ -1,4 +1,4 @@
-//! A node that works as Raft has it, and remembers what it has written.
+//! Simulated Raft node that uses its store as Raft does and records everything that it wrote.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,14 +29,14 @@ pub struct Node {
     machine: StateMachine,
     peers: PeerStores,
     term: u64,
-    /// What the log holds, and what it ever held.
+    /// Current entries of the Raft log, and all entries that it ever held.
     entries: BTreeMap<u64, Entry>,
     ever: BTreeMap<u64, Vec<Entry>>,
     last: Option<LogId>,
     committed: Option<LogId>,
-    /// The state after each entry that was committed.
+    /// State after each committed entry.
     states: BTreeMap<Option<u64>, ControlState>,
-    /// Up to where the state is in a snapshot.
+    /// Last index covered by a snapshot.
     snapshot: Option<u64>,
 }
 
@@ -97,7 +97,8 @@ impl Node {
         self.vote = Some(vote);
     }
 
-    /// Entries of the term's leader; the first of all is the membership, of nobody's term.
+    /// Appends entries from the current term's leader. The very first entry is the membership, in
+    /// term 0.
     async fn appends(&mut self, input: &mut Input<'_>) {
         let mut new = Vec::new();
         let state = self.states.values().next_back().cloned().unwrap_or_default();
@@ -111,7 +112,7 @@ impl Node {
                     EntryPayload::Normal(Proposal::Cluster(command))
                 }
             };
-            // No leader has ever been: only the first entry can be there.
+            // Before the first leader, only the first entry can exist.
             if next > 0 && self.term == 0 {
                 break;
             }
@@ -155,7 +156,7 @@ impl Node {
         RaftStateMachine::<Types>::apply(&mut self.machine, items).await.expect("applied");
     }
 
-    /// A new leader has another opinion of what is not committed.
+    /// Truncates uncommitted entries, as a new leader with a different log would.
     async fn truncates(&mut self, input: &mut Input<'_>) {
         let from = index(self.committed).map_or(0, |i| i + 1);
         let keep = self.entries.range(from..).nth(input.below(4)).map(|(i, _)| *i);
@@ -172,7 +173,7 @@ impl Node {
         let mut builder = RaftStateMachine::<Types>::get_snapshot_builder(&mut self.machine).await;
         builder.build_snapshot().await.expect("built");
         self.snapshot = self.snapshot.max(Some(committed.index));
-        // The log before it may go, now or later.
+        // The Raft log up to the snapshot may be purged now or later.
         if input.flag() {
             self.purges(committed).await;
         }
@@ -186,7 +187,7 @@ impl Node {
         }
     }
 
-    /// The leader is so far ahead that it sends a snapshot.
+    /// Installs a snapshot from a leader that is far ahead.
     async fn installs(&mut self, input: &mut Input<'_>) {
         self.votes(input).await;
         let ahead = index(self.last).unwrap_or(0) + 1 + input.below(5) as u64;
@@ -195,7 +196,7 @@ impl Node {
         let command = generate::command(input, &state, states::REACHED, self.term);
         apply(&mut state, Position { term: self.term, index: ahead }, &command);
         if state.nodes.members.is_empty() {
-            // What is installed is never without the nodes of its membership.
+            // An installed snapshot always includes the nodes of its membership.
             let members = membership();
             let named = members.nodes().map(|(id, p)| (*id, (p.name.clone(), p.address.clone())));
             state.nodes.note_membership(members.get_joint_config(), &named.collect());
@@ -214,12 +215,13 @@ impl Node {
         self.purges(upto).await;
     }
 
-    /// After a crash alone: all that was on disk, and with `all` everything that was written.
+    /// Checks recovery after a crash without corruption: all synced data must be present, and with
+    /// `all`, everything that was written.
     pub fn judges(&self, started: &Started, all: bool) {
         assert_eq!(started.store, self.store, "another identity");
         assert_eq!(started.vote, self.vote, "another vote");
         self.invents_nothing(started);
-        // Every append is on disk before anybody hears of it.
+        // Every append is synced before it is acknowledged.
         for (index, entry) in &self.entries {
             assert_eq!(started.entries.get(index), Some(entry), "an entry is gone");
         }

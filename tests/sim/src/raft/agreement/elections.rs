@@ -1,7 +1,7 @@
-//! Heartbeats and elections.
+//! Heartbeats and leader elections of the fast consensus model.
 //!
-//! Owns who leads which term. A ballot is one moment: whoever could be asked then, and could answer,
-//! gives its vote or does not.
+//! An election takes one instant: every controller that is reachable at that moment grants or
+//! denies its vote.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use quorate_world::exec::{self, Nanos};
 use super::{AGAIN, BEAT, Body, LEASE, Lead, PATIENCE, QUIET, State};
 
 impl State {
-    /// Leaders are heard, and whoever hears none for long asks for votes.
+    /// Sends leader heartbeats and starts elections on followers that have timed out.
     pub(super) fn beat(&mut self) {
         let now = exec::now();
         let ids: Vec<u64> = self.controllers.keys().copied().collect();
@@ -30,7 +30,7 @@ impl State {
             }
             let others = self.others(id);
             match leads {
-                // It gives the leadership up.
+                // A leader with a stalled disk hands over its leadership.
                 true if disk_stalled => _ = others.iter().any(|other| self.stand(*other, true)),
                 true if !quiet => self.send_to_all(id),
                 false if impatient => _ = self.stand(id, false),
@@ -41,7 +41,7 @@ impl State {
         self.later(next, Self::beat);
     }
 
-    /// When a majority was last heard by a leader, itself included.
+    /// Returns when a leader last had contact with a majority, including itself.
     fn heard_by_majority(&self, id: u64) -> Nanos {
         let Some(lead) = self.controllers[&id].lead() else { return exec::now() };
         let heard = |other: &u64| lead.heard.get(other).copied().unwrap_or(lead.since);
@@ -51,8 +51,8 @@ impl State {
         needed.checked_sub(1).map_or(exec::now(), |last| times[last])
     }
 
-    /// Asks for votes; with `called` those, too, who still hear the leader that called for it.
-    /// Returns whether a majority gave theirs.
+    /// Runs an election and returns whether a majority voted for the candidate. In a leadership
+    /// transfer, controllers that still hear the current leader also vote.
     pub(crate) fn stand(&mut self, id: u64, called: bool) -> bool {
         let now = exec::now();
         let Some(candidate) = self.controllers.get(&id).filter(|c| c.is_awake()) else {
@@ -97,14 +97,14 @@ impl State {
         true
     }
 
-    /// A controller learns of a term, and perhaps of its leader.
+    /// Makes a controller adopt a term and, if known, its leader.
     pub(super) fn follow(&mut self, id: u64, term: u64, leader: Option<u64>) {
         let patience = self.draws.between(PATIENCE.0, PATIENCE.1);
         let Some(controller) = self.controllers.get_mut(&id) else { return };
         let Some(life) = &mut controller.life else { return };
         if controller.term < term {
             controller.term = term;
-            // Whoever waits for a command does not learn what became of it.
+            // Dropping the leader state leaves pending proposals with an unknown outcome.
             (life.lead, life.leader) = (None, None);
         }
         life.leader = leader.or(life.leader);

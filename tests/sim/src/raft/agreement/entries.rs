@@ -1,6 +1,6 @@
-//! Entries on their way from a leader to the disks of the others, and into the agreed state.
+//! Log replication of the fast consensus model.
 //!
-//! Owns what is agreed on: what a majority has on disk.
+//! An entry is committed and applied once a majority has it on disk.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 use super::{Body, Controller, Entry, State, note_members};
 
 impl State {
-    /// Appends an entry to the log of a leader. `answer` is told what came of it.
+    /// Appends an entry to a leader's log. The optional channel receives the result of applying it.
     pub(crate) fn append(&mut self, id: u64, body: Body, answer: Option<oneshot::Sender<Reply>>) {
         let entry = self.entries.len();
         let leader = self.controllers.get_mut(&id).filter(|c| c.lead().is_some());
@@ -40,7 +40,7 @@ impl State {
         self.receivers(id).into_iter().for_each(|other| self.send(id, other));
     }
 
-    /// Sends a leader's log, which is a heartbeat, too.
+    /// Sends a leader's log, which also serves as a heartbeat.
     fn send(&mut self, from: u64, to: u64) {
         let Some(delay) = self.way(from, to) else { return };
         let Controller { term, log, agreed, applied, .. } = &self.controllers[&from];
@@ -64,7 +64,7 @@ impl State {
             return;
         }
         self.follow(to, term, Some(from));
-        // One that was overtaken says nothing new.
+        // A reordered, older message must not shorten the log.
         let newer = !self.begins(log, self.controllers[&to].log);
         let more = self.newest(agreed).1 > self.newest(self.controllers[&to].agreed).1;
         let Some(receiver) = self.controllers.get_mut(&to) else { return };
@@ -82,7 +82,7 @@ impl State {
         }
     }
 
-    /// Writes a log to its disk, unless that is under way.
+    /// Writes a controller's log to its disk, unless that write is already in progress.
     fn write(&mut self, id: u64) {
         let Some(controller) = self.controllers.get_mut(&id) else { return };
         let Some(life) = &mut controller.life else { return };
@@ -129,7 +129,7 @@ impl State {
         }
     }
 
-    /// Tells the leader what is on disk here.
+    /// Reports the durable log to the leader.
     fn answer(&mut self, from: u64, to: u64) {
         let (Some(delay), Some(sender)) = (self.way(from, to), self.controllers.get(&from)) else {
             return;
@@ -147,7 +147,8 @@ impl State {
         });
     }
 
-    /// Whatever a majority has on disk is agreed on, from the first entry of the own term on.
+    /// Commits the entries that a majority has on disk, once they include an entry of the leader's
+    /// term.
     fn agree(&mut self, id: u64) {
         let (controller, voters) = (&self.controllers[&id], &self.members(id).voters);
         let Some(lead) = controller.lead() else { return };
@@ -196,7 +197,7 @@ impl State {
         let Some(lead) = &mut life.lead else { return };
         for (entry, answer) in std::mem::take(&mut lead.waiting) {
             match replies.remove(&entry) {
-                // Whoever asked may have gone.
+                // The proposer may have stopped waiting.
                 Some(reply) => _ = answer.send(reply),
                 None => lead.waiting.push((entry, answer)),
             }

@@ -1,4 +1,5 @@
-//! Every rule about rows has a history that breaks it alone, and one beside it that does not.
+//! Tests of the history checker. Each rule has a history that violates only that rule, and a
+//! similar one that passes.
 
 use super::{Asked, Guard, Outcome, Promises, Read, Session};
 use crate::check::rows::Value;
@@ -34,7 +35,7 @@ impl Play {
         self.promises.end(at, value, outcome);
     }
 
-    /// A write that is acknowledged on a connection of its own.
+    /// Records an acknowledged write on a new connection.
     fn ack(&mut self, node: Node, epoch: u64) -> Value {
         let session = self.promises.connect();
         let value = self.begin(session);
@@ -42,7 +43,7 @@ impl Play {
         value
     }
 
-    /// A write of which nothing is heard.
+    /// Records a write with an unknown outcome.
     fn unknown(&mut self) -> Value {
         let session = self.promises.connect();
         let value = self.begin(session);
@@ -50,7 +51,7 @@ impl Play {
         value
     }
 
-    /// What a new connection sees; returns the rules that it breaks.
+    /// Records a read on a new connection, and returns the rules that it violates.
     fn read(&mut self, node: Node, open: Option<u64>, values: &[Value]) -> Vec<Rule> {
         let session = self.promises.connect();
         self.read_in(session, node, open, values)
@@ -80,7 +81,7 @@ fn a_good_history_breaks_nothing() {
     let b = p.unknown();
     assert_eq!(p.read_in(session, 0, Some(2), &[a]), NONE);
     assert_eq!(p.read_in(session, 0, Some(2), &[b, a]), NONE);
-    // A standby may be behind.
+    // A standby may lag.
     assert_eq!(p.read(1, None, &[]), NONE);
     assert_eq!(p.read(1, None, &[a]), NONE);
     let c = p.ack(1, 3);
@@ -97,7 +98,7 @@ fn an_acknowledged_write_that_is_gone_is_found() {
     let b = p.ack(0, 2);
     assert_eq!(p.read(1, Some(3), &[a]), [Rule::AcknowledgedKept]);
     assert_eq!(p.read(1, Some(3), &[a, b]), NONE);
-    // Nothing was promised of it: disks lie.
+    // Durability is not guaranteed when disks fake syncs.
     let mut p = Play::asked(false, false);
     p.ack(0, 2);
     assert_eq!(p.read(1, Some(3), &[]), NONE);
@@ -122,12 +123,12 @@ fn what_was_read_and_is_gone_is_found() {
     let b = p.unknown();
     assert_eq!(p.read(0, Some(2), &[b]), NONE);
     assert_eq!(p.read(1, Some(3), &[]), [Rule::ReadKept]);
-    // It was only seen on a standby, or where writes are held back.
+    // The row was read only on a standby, or on a primary that was holding writes.
     let mut p = Play::new();
     let b = p.unknown();
     assert_eq!(p.read(0, None, &[b]), NONE);
     assert_eq!(p.read(1, Some(3), &[]), NONE);
-    // Its wait had been cancelled.
+    // The commit's wait for standbys was canceled.
     let mut p = Play::new();
     let b = p.unknown();
     p.promises.wait_cancelled(b);
@@ -141,7 +142,7 @@ fn a_standby_that_leaves_a_write_out_is_found() {
     let a = p.ack(0, 2);
     let b = p.ack(0, 2);
     assert_eq!(p.read(1, None, &[b]), [Rule::InOrder]);
-    // Two at one time may be in any order in the log.
+    // Concurrent writes may be in any order in the WAL.
     let mut p = Play::new();
     let (s, t) = (p.promises.connect(), p.promises.connect());
     let (c, d) = (p.begin(s), p.begin(t));
@@ -162,7 +163,7 @@ fn a_session_out_of_order_is_found() {
     assert_eq!(p.read(1, None, &[b]), [Rule::SessionInOrder]);
     assert_eq!(p.read(1, None, &[a, b]), NONE);
     assert_eq!(p.read(1, None, &[a]), NONE);
-    // Another session's says nothing.
+    // A write of another session implies no order.
     let c = p.unknown();
     assert_eq!(p.read(1, None, &[c]), NONE);
 }
@@ -174,7 +175,7 @@ fn a_session_that_goes_back_is_found() {
     let session = p.promises.connect();
     assert_eq!(p.read_in(session, 1, None, &[b]), NONE);
     assert_eq!(p.read_in(session, 1, None, &[]), [Rule::SessionMonotonic]);
-    // Another connection to a standby may.
+    // A new connection to a standby may see fewer rows.
     assert_eq!(p.read_in(session, 1, None, &[b]), NONE);
     p.promises.disconnect(session);
     assert_eq!(p.read_in(session, 1, None, &[]), NONE);
@@ -185,7 +186,7 @@ fn a_refused_write_that_appears_is_found() {
     let mut p = Play::new();
     let session = p.promises.connect();
     let a = p.begin(session);
-    // Before the answer it may be anything.
+    // Before the response, the row may or may not be visible.
     assert_eq!(p.read(1, None, &[a]), NONE);
     p.end(a, Outcome::Refused);
     assert_eq!(p.read(1, None, &[a]), [Rule::RefusedAbsent]);
@@ -213,15 +214,15 @@ fn exactly_what_was_given_up_may_be_gone() {
     let b = p.ack(0, 2);
     assert_eq!(p.read(0, Some(2), &[a, b]), NONE);
     p.promises.gave_up(3, &[Guard { epoch: 2, covered: false }]);
-    // The first is there, the second is given up, with its having been read.
+    // The first write survives. The loss of the second is accepted, although it was read.
     assert_eq!(p.read(1, Some(3), &[a]), NONE);
     assert_eq!(p.read(2, None, &[]), NONE);
-    // From then on all is kept again: what was read, and what is acknowledged.
+    // From then on, rows that are read or acknowledged must be durable again.
     assert_eq!(p.read(1, Some(3), &[]), [Rule::ReadKept]);
     let c = p.ack(1, 3);
     assert_eq!(p.read(1, Some(3), &[a]), [Rule::AcknowledgedKept]);
     assert!(p.promises.kept().iter().eq([c]));
-    // An answer of the old epoch that comes late.
+    // A late acknowledgment from the old epoch.
     let session = p.promises.connect();
     let late = p.begin(session);
     p.end(late, Outcome::Acknowledged { node: 0, epoch: 2 });
@@ -234,13 +235,14 @@ fn what_other_configurations_guard_is_not_given_up() {
     let a = p.ack(0, 2);
     let b = p.ack(1, 3);
     let c = p.ack(2, 5);
-    // Epoch 4 was never open; what it guards is there, and what the fifth acknowledged is not.
+    // Epoch 4 never opened. The writes that its configuration protects are present, and those of
+    // epoch 5 are not.
     let guards = [Guard { epoch: 4, covered: true }, Guard { epoch: 5, covered: false }];
     p.promises.gave_up(6, &guards);
     assert_eq!(p.read(0, Some(6), &[a, b]), NONE);
     assert_eq!(p.read(0, Some(6), &[a]), [Rule::AcknowledgedKept]);
     assert!(p.promises.kept().iter().eq([a, b]));
-    // Of two configurations of one epoch both have to be covered.
+    // Both configurations of one epoch must be covered.
     let mut p = Play::new();
     p.ack(0, 2);
     let guards = [Guard { epoch: 2, covered: true }, Guard { epoch: 2, covered: false }];
@@ -257,7 +259,7 @@ fn with_two_writers_only_the_newest_is_asked() {
     assert_eq!(p.read(0, Some(2), &[a]), NONE);
     assert_eq!(p.read(2, None, &[b]), NONE);
     assert_eq!(p.read(1, Some(3), &[b]), [Rule::AcknowledgedKept]);
-    // With one writer a server of an old epoch that is still open is found, too.
+    // With the single-writer guarantee, a still writable server of an old epoch is also reported.
     let mut p = Play::new();
     let a = p.ack(0, 2);
     p.ack(1, 3);

@@ -1,4 +1,4 @@
-//! How connections come about.
+//! Connection establishment: listeners and the handshake.
 
 use std::time::Duration;
 
@@ -9,35 +9,33 @@ use super::Connection;
 use crate::exec::{self, MachineId, ScopeId, SimRuntime};
 use crate::net::{Port, RETRY, Way, net};
 
-/// No connection was made.
+/// Reason why a connection attempt failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    /// Nobody listens there.
     #[error("connection refused")]
     Nobody,
-    /// No answer came in time.
     #[error("no answer in time")]
     TimedOut,
 }
 
-/// A connection that was taken.
+/// An accepted connection.
 #[derive(Debug)]
 pub struct Incoming {
-    /// From where.
+    /// The connecting machine.
     pub from: MachineId,
-    /// This side of it.
+    /// The accepting side.
     pub connection: Connection,
 }
 
-/// Who takes connections at a port.
+/// The process that listens at a port.
 #[derive(Clone)]
 pub(crate) struct Listener {
     scope: ScopeId,
     queue: mpsc::UnboundedSender<Incoming>,
 }
 
-/// Takes connections at a port of the scope's machine, as long as the scope lives and the receiver
-/// is held. A process that is stopped takes them too: its kernel does.
+/// Accepts connections at a port of the scope's machine while the scope lives and the receiver is
+/// held. A paused process still accepts them, because its kernel does.
 pub fn listen(scope: ScopeId, port: Port) -> mpsc::UnboundedReceiver<Incoming> {
     let (queue, incoming) = mpsc::unbounded_channel();
     let machine = exec::machine_of(scope);
@@ -52,7 +50,7 @@ pub fn listen(scope: ScopeId, port: Port) -> mpsc::UnboundedReceiver<Incoming> {
     incoming
 }
 
-/// Connects from the machine of the running scope. `patience` is of the caller's clock.
+/// Connects from the running scope's machine. The timeout is measured on the caller's clock.
 pub async fn connect(to: MachineId, port: Port, patience: Duration) -> Result<Connection, Refused> {
     let from = exec::machine_of(exec::current_scope());
     let way = Way { from, to, port };
@@ -60,7 +58,7 @@ pub async fn connect(to: MachineId, port: Port, patience: Duration) -> Result<Co
     connected.unwrap_or(Err(Refused::TimedOut))
 }
 
-/// The first packet, and the answer to it.
+/// Result of sending the first handshake packet.
 enum Answer {
     Taken(Connection),
     Refused,
@@ -74,7 +72,7 @@ async fn shake_hands(way: Way) -> Result<Connection, Refused> {
             false => Answer::Lost,
         };
         match answer {
-            // The answer is sent again until it arrives, or the other side gives up.
+            // The reply is retransmitted until it arrives or the caller times out.
             Answer::Taken(connection) => {
                 while !packet(way.back()).await {
                     exec::sleep(RETRY).await;
@@ -87,7 +85,7 @@ async fn shake_hands(way: Way) -> Result<Connection, Refused> {
     }
 }
 
-/// Sends one packet, and waits as long as it takes. False where it was lost.
+/// Sends one packet and waits for its transit time. Returns false if it was lost.
 async fn packet(way: Way) -> bool {
     let delay = net().borrow_mut().packet(way);
     let Some(delay) = delay else { return false };
@@ -96,7 +94,7 @@ async fn packet(way: Way) -> bool {
     !closed && !exec::is_suspended(way.to)
 }
 
-/// The first packet has arrived.
+/// Handles the arrival of the first handshake packet.
 fn taken(way: Way) -> Answer {
     let listener = net().borrow().listeners.get(&(way.to, way.port)).cloned();
     let Some(listener) = listener.filter(|l| exec::is_alive(l.scope) && !l.queue.is_closed())
@@ -104,7 +102,7 @@ fn taken(way: Way) -> Answer {
         return Answer::Refused;
     };
     let (ours, theirs) = net().borrow_mut().new_stream(way);
-    // The receiver was there a moment ago, and nothing has run since.
+    // Cannot fail in practice: the receiver was just checked, and nothing has run since.
     match listener.queue.send(Incoming { from: way.from, connection: theirs }) {
         Ok(()) => Answer::Taken(ours),
         Err(_) => Answer::Refused,

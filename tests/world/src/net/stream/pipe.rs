@@ -1,4 +1,4 @@
-//! One direction of a connection: what a kernel does so that everything arrives in order.
+//! One direction of a connection: sequencing, acknowledgment and retransmission.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -6,64 +6,64 @@ use super::{Side, StreamEnd, give_up_at, send_reset, wake};
 use crate::exec::{self, Nanos, nanos};
 use crate::net::{RETRY, net};
 
-/// The longest time between two tries.
+/// Maximum retransmission timeout.
 const RETRY_MAX: Nanos = 5_000_000_000;
 
-/// What is sent.
+/// Payload of a segment.
 pub(super) enum Item {
     Message(Vec<u8>),
-    /// Nothing more comes.
+    /// End of stream (FIN).
     Finish,
 }
 
 struct Segment {
     number: u64,
-    /// Gone once it has arrived.
+    /// Taken once the segment has arrived.
     item: Option<Item>,
 }
 
-/// What one side sends, and what of it has arrived at the other.
+/// Data sent by one side, and its delivery state at the other.
 #[derive(Default)]
 pub(super) struct Pipe {
     last: u64,
-    /// Not acknowledged yet, oldest first.
+    /// Unacknowledged segments, oldest first.
     under_way: VecDeque<Segment>,
-    /// How many arrived in order.
+    /// Number of segments received in order.
     arrived: u64,
-    /// Those that arrived before one that they follow.
+    /// Segments that arrived before a predecessor.
     early: BTreeMap<u64, Item>,
     unread_bytes: usize,
-    /// Since when nothing was acknowledged though something is under way.
+    /// Time since which data has been outstanding without any acknowledgment.
     silent_since: Nanos,
-    /// How long until it is sent again; 0 while no timer runs.
+    /// Current retransmission timeout, or 0 if no timer is running.
     retry: Nanos,
-    /// Nobody sends anything again.
+    /// Whether retransmission is disabled.
     stopped: bool,
 }
 
 impl Pipe {
-    /// Whether nothing waits for an acknowledgement.
+    /// Returns whether no segment awaits acknowledgment.
     pub(super) fn is_idle(&self) -> bool {
         self.under_way.is_empty()
     }
 
-    /// Bytes that were sent and not read.
+    /// Returns the number of bytes sent but not read.
     pub(super) fn unread_bytes(&self) -> usize {
         self.unread_bytes
     }
 
-    /// Forgets what is under way: it does not arrive any more.
+    /// Discards unacknowledged segments, which then never arrive.
     pub(super) fn clear(&mut self) {
         self.under_way.clear();
     }
 
-    /// Sends nothing again. What is on the wire arrives.
+    /// Stops retransmitting. Segments already in flight still arrive.
     pub(super) fn stop(&mut self) {
         self.stopped = true;
     }
 }
 
-/// Takes an item to be sent by a side.
+/// Queues an item for sending from a side.
 pub(super) fn push(id: u64, side: Side, item: Item) {
     let (number, start) = {
         let state = net();
@@ -103,7 +103,7 @@ fn transmit(id: u64, side: Side, number: u64) {
     }
 }
 
-/// A segment of a side arrives at the other machine.
+/// Delivers a side's segment to the other machine.
 fn arrive(id: u64, side: Side, number: u64) {
     let (wakers, unknown) = {
         let state = net();
@@ -120,8 +120,8 @@ fn arrive(id: u64, side: Side, number: u64) {
         let pipe = &mut sender.pipe;
         let at = pipe.under_way.iter().position(|segment| segment.number == number);
         let finish = at.is_some_and(|at| matches!(pipe.under_way[at].item, Some(Item::Finish)));
-        // A kernel that forgot the connection resets it, and one whose process does not read any
-        // more, unless this says only what it knows, or that nothing more comes.
+        // Reset if the kernel has forgotten the connection, or if its process has closed the socket
+        // and the segment is neither a duplicate nor a FIN.
         let unwanted = !receiver.open && !finish && number > pipe.arrived;
         if !known || unwanted || receiver.broken.is_some() {
             (Vec::new(), true)
@@ -139,8 +139,8 @@ fn arrive(id: u64, side: Side, number: u64) {
             }
             let news = pipe.arrived > before;
             if heard_back {
-                // The kernel acknowledges at once all that it has in order; an acknowledgement that
-                // is lost is covered by the next.
+                // The kernel immediately acknowledges all data received in order. A lost
+                // acknowledgment is covered by the next one.
                 let arrived = pipe.arrived;
                 let waited = pipe.under_way.len();
                 pipe.under_way.retain(|segment| segment.number > arrived);
@@ -159,7 +159,7 @@ fn arrive(id: u64, side: Side, number: u64) {
     }
 }
 
-/// Sends again what was not acknowledged, and breaks off after a long silence.
+/// Retransmits unacknowledged segments, and aborts the connection after the send timeout.
 fn retry(id: u64, side: Side) {
     let now = exec::now();
     let (again, wait, wakers) = {
@@ -182,8 +182,8 @@ fn retry(id: u64, side: Side) {
             pipe.retry = 0;
             (Vec::new(), 0, state.break_off(id, side, StreamEnd::TimedOut))
         } else {
-            // The timer runs all the time while something is under way; what was sent after it was
-            // set is given as long again.
+            // The timer runs whenever data is outstanding. Data sent after it was set gets another
+            // full period.
             let quiet = now.saturating_sub(pipe.silent_since);
             let due = quiet >= pipe.retry;
             pipe.retry = if due { (pipe.retry * 2).min(RETRY_MAX) } else { nanos(RETRY) };
@@ -200,7 +200,7 @@ fn retry(id: u64, side: Side) {
     }
 }
 
-/// The process on the other side has read so many bytes of what a side had sent.
+/// Records that the peer's process has read this many bytes sent by a side.
 pub(super) fn was_read(id: u64, side: Side, bytes: usize) {
     let writer = {
         let state = net();

@@ -1,4 +1,4 @@
-//! What is done to the servers of a harness, and asked of them.
+//! Operations and queries on the servers of a test harness.
 
 use quorate_types::{Lsn, Timeline};
 
@@ -14,18 +14,18 @@ use crate::pg::view::{Status, Walsender};
 /// A client's session with a server of the harness.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Client {
-    /// The server.
+    /// Name of the server.
     pub server: String,
-    /// The session there.
+    /// PID of the session's backend.
     pub session: Pid,
 }
 
-/// Running and ending.
+/// Starting, stopping and crashing servers.
 impl Harness {
     /// Starts a server as a primary, or as a standby (with `standby.signal`).
     ///
     /// # Errors
-    /// What its log says, where it ends at once.
+    /// The server's log messages, if it exits immediately.
     pub fn start(&mut self, name: &str, standby: bool) -> Result<(), String> {
         let now = self.now;
         self.dir_mut(name).standby_signal = standby;
@@ -39,52 +39,52 @@ impl Harness {
         }
     }
 
-    /// Whether any process of it is there.
+    /// Checks whether any process of the server exists.
     pub fn is_running(&self, name: &str) -> bool {
         self.server(name).run().is_some()
     }
 
-    /// Stops it. Where somebody holds it up, it stops later.
+    /// Requests a shutdown. If something blocks it, the shutdown completes later.
     pub fn stop(&mut self, name: &str, mode: Mode) {
         let now = self.now;
         self.server_mut(name).stop(now, mode);
         self.settle();
     }
 
-    /// SIGKILL of the postmaster alone.
+    /// Sends SIGKILL to the postmaster only.
     pub fn kill_postmaster(&mut self, name: &str) {
         let now = self.now;
         self.server_mut(name).kill_postmaster(now);
         self.settle();
     }
 
-    /// SIGKILL of one of its processes.
+    /// Sends SIGKILL to one backend.
     pub fn crash_backend(&mut self, name: &str) {
         let now = self.now;
         self.server_mut(name).crash_backend(now);
         self.settle();
     }
 
-    /// SIGKILL of all processes at once.
+    /// Sends SIGKILL to all processes at once.
     pub fn kill_all(&mut self, name: &str) {
         self.server_mut(name).kill_all();
         self.settle();
     }
 
-    /// Crash of its machine. `tail` of what was not flushed survives.
+    /// Crashes the server's host. `tail` selects how much unflushed WAL survives.
     pub fn crash(&mut self, name: &str, tail: Tail) {
         self.server_mut(name).crash(tail);
         self.settle();
     }
 
-    /// SIGSTOP and SIGCONT.
+    /// Stops or continues processes, like SIGSTOP and SIGCONT.
     pub fn set_stopped(&mut self, name: &str, stopped: Stopped) {
         let now = self.now;
         self.server_mut(name).set_stopped(now, stopped);
         self.settle();
     }
 
-    /// Changes how its disk behaves.
+    /// Changes the behavior of the server's disk.
     pub fn set_disk(&mut self, name: &str, disk: Disk) {
         let now = self.now;
         self.server_mut(name).set_disk(now, disk);
@@ -94,7 +94,7 @@ impl Harness {
 
 /// Settings and files.
 impl Harness {
-    /// Changes the settings' files, and reloads a server that runs.
+    /// Changes the configuration files, and reloads the server if it is running.
     pub fn configure(&mut self, name: &str, change: impl FnOnce(&mut Settings)) {
         let now = self.now;
         change(&mut self.dir_mut(name).conf);
@@ -107,7 +107,7 @@ impl Harness {
         self.configure(name, |conf| conf.synchronous = names);
     }
 
-    /// Has `standby` follow `primary` under its own name, by a slot where one is named.
+    /// Makes `standby` stream from `primary` under its own name, through `slot` if given.
     pub fn follow(&mut self, standby: &str, primary: &str, slot: Option<&str>) {
         let upstream = Upstream {
             address: primary.to_owned(),
@@ -117,44 +117,42 @@ impl Harness {
         self.configure(standby, |conf| conf.primary = Some(upstream));
     }
 
-    /// Has a standby follow nobody.
+    /// Clears a standby's `primary_conninfo`.
     pub fn unfollow(&mut self, standby: &str) {
         self.configure(standby, |conf| conf.primary = None);
     }
 
-    /// The control file.
     pub fn control(&self, name: &str) -> Control {
         self.dir(name).control.clone()
     }
 
-    /// The data directory.
     pub fn dir(&self, name: &str) -> &DataDir {
         self.server(name).dir().unwrap_or_else(|| panic!("{name} has no data directory"))
     }
 
-    /// A history file; `None` where there is none.
+    /// Returns the history file of `timeline`, if it exists.
     pub fn history(&self, name: &str, timeline: u32) -> Option<History> {
         self.dir(name).histories.file(Timeline(timeline)).cloned()
     }
 
-    /// Writes a history file by hand.
+    /// Writes a history file directly, bypassing the server.
     pub fn write_history(&mut self, name: &str, history: History) {
         self.dir_mut(name).histories.put(history);
     }
 
-    /// Removes a history file by hand.
+    /// Removes a history file directly, bypassing the server.
     pub fn remove_history(&mut self, name: &str, timeline: u32) {
         self.dir_mut(name).histories.remove(Timeline(timeline));
     }
 }
 
-/// Copies.
+/// Base backups, rewind, checkpoints and promotion.
 impl Harness {
-    /// `pg_basebackup` of a running server into that of `to`, which must not run; it is added where
-    /// it is not there. It keeps its settings where it had any.
+    /// Runs `pg_basebackup` from the running server `from` into the data directory of `to`, which
+    /// must not be running. Adds `to` if it does not exist, and keeps its settings if it had any.
     ///
     /// # Errors
-    /// Why there is no copy.
+    /// The reason why the backup failed.
     pub fn copy(&mut self, to: &str, from: &str) -> Result<(), String> {
         self.checkpoint(from);
         let backup = self.server(from).begin_backup().map_err(|e| e.to_string())?;
@@ -171,7 +169,7 @@ impl Harness {
         Ok(())
     }
 
-    /// A new standby of `primary`: copied, with a slot of its own name there, running.
+    /// Clones `primary` into a new standby, creates a slot for it, and starts it.
     pub fn add_standby(&mut self, name: &str, primary: &str) {
         let slot = format!("slot_{name}");
         self.create_slot(primary, &slot).unwrap_or_else(|e| panic!("no slot: {e}"));
@@ -181,19 +179,19 @@ impl Harness {
         self.start(name, true).unwrap_or_else(|e| panic!("{name} does not start: {e}"));
     }
 
-    /// `pg_rewind` of the stopped `target`, with the running `source`.
+    /// Runs `pg_rewind` on the stopped `target` against the running `source`.
     ///
     /// # Errors
-    /// The source takes no connections.
+    /// The source does not accept connections.
     pub fn rewind(&mut self, target: &str, source: &str) -> Result<Rewound, Refused> {
         let source = self.server(source).rewind_source()?;
         Ok(tools::rewind(self.dir_mut(target), &source))
     }
 
-    /// `postgres --single` on the stopped server: its own crash recovery, and an orderly stop.
+    /// Runs `postgres --single` on the stopped server: crash recovery, then a clean shutdown.
     ///
     /// # Errors
-    /// What it says.
+    /// The server's error message.
     pub fn recover_alone(&mut self, name: &str) -> Result<(), String> {
         let now = self.now;
         let dir = tools::recover_alone(self.dir(name).clone(), now)?;
@@ -201,7 +199,7 @@ impl Harness {
         Ok(())
     }
 
-    /// `CHECKPOINT`. Returns whether it is done.
+    /// Runs `CHECKPOINT`. Returns whether it completed.
     pub fn checkpoint(&mut self, name: &str) -> bool {
         let (now, ticket) = (self.now, self.ticket());
         let asked = self.server_mut(name).checkpoint(now, ticket);
@@ -209,7 +207,7 @@ impl Harness {
         asked.is_ok() && self.outcome(ticket) == Some(Outcome::Acknowledged)
     }
 
-    /// `pg_promote`. Returns whether it is a primary now.
+    /// Runs `pg_promote`. Returns whether the server is now a primary.
     pub fn promote(&mut self, name: &str) -> bool {
         let (now, ticket) = (self.now, self.ticket());
         let asked = self.server_mut(name).promote(now, Some(ticket));
@@ -220,10 +218,10 @@ impl Harness {
 
 /// Slots and walsenders.
 impl Harness {
-    /// Makes a physical slot that keeps WAL from now on.
+    /// Creates a physical slot that reserves WAL immediately.
     ///
     /// # Errors
-    /// It exists, or no statements are taken.
+    /// The slot exists, or the server does not accept statements.
     pub fn create_slot(&mut self, name: &str, slot: &str) -> Result<(), Refused> {
         self.server_mut(name).create_slot(slot, true)
     }
@@ -231,30 +229,29 @@ impl Harness {
     /// Drops a slot.
     ///
     /// # Errors
-    /// It does not exist, is in use, or no statements are taken.
+    /// The slot does not exist or is in use, or the server does not accept statements.
     pub fn drop_slot(&mut self, name: &str, slot: &str) -> Result<(), Refused> {
         self.server_mut(name).drop_slot(slot)
     }
 
-    /// A slot.
     pub fn slot(&self, name: &str, slot: &str) -> Option<Slot> {
         self.dir(name).slots.get(slot).cloned()
     }
 
-    /// The walsender for a standby of this name.
+    /// Returns the walsender that serves `standby`.
     pub fn walsender(&self, server: &str, standby: &str) -> Option<Walsender> {
         let status = self.server(server).status().ok()?;
         status.walsenders.into_iter().find(|w| w.name == standby)
     }
 
-    /// Has the walsender for a standby do nothing at all, or go on.
+    /// Freezes or resumes the walsender that serves `standby`.
     pub fn stick(&mut self, server: &str, standby: &str, stuck: bool) {
         let now = self.now;
         self.server_mut(server).stick_senders(now, stuck, |name| name == standby);
         self.settle();
     }
 
-    /// Ends the walsender for a standby.
+    /// Terminates the walsender that serves `standby`.
     pub fn end_walsender(&mut self, server: &str, standby: &str) {
         let now = self.now;
         if let Some(walsender) = self.walsender(server, standby) {
@@ -263,7 +260,7 @@ impl Harness {
         self.settle();
     }
 
-    /// Has a standby replay nothing, or go on.
+    /// Pauses or resumes WAL replay on a standby.
     pub fn pause_replay(&mut self, name: &str, paused: bool) {
         let now = self.now;
         self.server_mut(name).pause_replay(now, paused);
@@ -278,7 +275,7 @@ impl Harness {
         self.tickets
     }
 
-    /// How a request ended; `None` while it has not.
+    /// Returns the outcome of a request, or `None` while it is pending.
     pub fn outcome(&self, ticket: Ticket) -> Option<Outcome> {
         self.answers.get(&ticket).cloned()
     }
@@ -286,7 +283,7 @@ impl Harness {
     /// Opens a session.
     ///
     /// # Errors
-    /// Nothing listens, or it takes no connections.
+    /// The server is not listening or does not accept connections.
     pub fn connect(&mut self, server: &str) -> Result<Client, Refused> {
         let now = self.now;
         let session = self.server_mut(server).connect(now, "client")?;
@@ -309,10 +306,10 @@ impl Harness {
         self.server_mut(&client.server).set_read_only(client.session, read_only)
     }
 
-    /// `INSERT`, in the session's transaction.
+    /// Runs `INSERT` in the session's transaction.
     ///
     /// # Errors
-    /// It is read-only, busy or gone.
+    /// The session is read-only, busy or closed.
     pub fn insert(&mut self, client: &Client, value: u64) -> Result<(), Refused> {
         let now = self.now;
         let done = self.server_mut(&client.server).insert(now, client.session, value);
@@ -320,10 +317,10 @@ impl Harness {
         done
     }
 
-    /// `COMMIT`; see [`Harness::outcome`].
+    /// Runs `COMMIT`; see [`Harness::outcome`].
     ///
     /// # Errors
-    /// The session is busy or gone.
+    /// The session is busy or closed.
     pub fn commit(&mut self, client: &Client) -> Result<Ticket, Refused> {
         let (now, ticket) = (self.now, self.ticket());
         self.server_mut(&client.server).commit(now, client.session, ticket)?;
@@ -331,17 +328,17 @@ impl Harness {
         Ok(ticket)
     }
 
-    /// `INSERT` and `COMMIT`; see [`Harness::outcome`].
+    /// Runs `INSERT` and `COMMIT`; see [`Harness::outcome`].
     ///
     /// # Errors
-    /// It is read-only, busy or gone.
+    /// The session is read-only, busy or closed.
     pub fn write(&mut self, client: &Client, value: u64) -> Result<Ticket, Refused> {
         self.insert(client, value)?;
         self.commit(client)
     }
 
-    /// `INSERT` and `COMMIT` in one message, which a backend that is stopped does when it goes on;
-    /// see [`Harness::outcome`].
+    /// Sends `INSERT` and `COMMIT` in one message. A stopped backend executes them when it
+    /// continues; see [`Harness::outcome`].
     pub fn send(&mut self, client: &Client, value: u64) -> Ticket {
         let (now, ticket) = (self.now, self.ticket());
         self.server_mut(&client.server).write(now, client.session, value, ticket);
@@ -349,7 +346,7 @@ impl Harness {
         ticket
     }
 
-    /// Writes a row on a session of its own. `None` means that it is not answered yet.
+    /// Writes a row in a new session. Returns `None` if the commit is still pending.
     pub fn put(&mut self, server: &str, value: u64) -> Option<Outcome> {
         let asked = self.connect(server).and_then(|client| self.write(&client, value));
         match asked {
@@ -358,7 +355,7 @@ impl Harness {
         }
     }
 
-    /// `pg_logical_emit_message(true, ...)` on a session of its own that waits for no standby.
+    /// Runs `pg_logical_emit_message(true, ...)` in a new session that does not wait for standbys.
     pub fn emit_local(&mut self, server: &str) -> Result<Lsn, Refused> {
         let client = self.connect(server)?;
         self.level(&client, Level::Local)?;
@@ -382,18 +379,18 @@ impl Harness {
         self.settle();
     }
 
-    /// All rows that a new session sees.
+    /// Returns all rows visible to a new session.
     ///
     /// # Errors
-    /// It does not run, or takes no statements now.
+    /// The server is not running or does not accept statements now.
     pub fn rows(&self, server: &str) -> Result<Vec<u64>, Refused> {
         self.server(server).rows().map(|rows| rows.iter().collect())
     }
 
-    /// What a server shows.
+    /// Returns the contents of the server's status views.
     ///
     /// # Errors
-    /// It does not run, or takes no statements now.
+    /// The server is not running or does not accept statements now.
     pub fn status(&self, server: &str) -> Result<Status, Refused> {
         self.server(server).status()
     }

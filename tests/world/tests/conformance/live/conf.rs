@@ -1,30 +1,30 @@
-//! The settings of real servers.
+//! Generates `postgresql.conf` for the real servers.
 
 use std::fmt::Write as _;
 
 use crate::servers::Name;
 
-/// What scenarios change.
+/// The settings that scenarios change.
 #[derive(Debug, Default)]
 pub struct Conf {
     /// `synchronous_standby_names`.
     pub names: String,
-    /// Whom it follows.
+    /// The upstream server, if any.
     pub follows: Option<Name>,
-    /// Whether it uses the slot of its name at the server that it follows.
+    /// Whether it streams through a slot with its own name.
     pub slot: bool,
     /// `default_transaction_read_only`.
     pub read_only: bool,
     /// `restart_after_crash`.
     pub restart_after_crash: bool,
-    /// Whether it keeps no WAL for standbys beyond what slots keep.
+    /// Whether `wal_keep_size` is 0, so that only slots retain WAL.
     pub keeps_no_wal: bool,
-    /// Grows with each change, so that a session can tell which settings it has.
+    /// Incremented on each change, so that a session can tell which settings it has loaded.
     pub generation: u64,
 }
 
 impl Conf {
-    /// The text of `postgresql.conf`. `follows` is the followed server with its port.
+    /// Renders `postgresql.conf`. `follows` is the upstream server and its port.
     pub fn text(&self, name: Name, port: u16, follows: Option<(Name, u16)>) -> String {
         let mut text = format!("port = {port}\nconformance.generation = {}\n", self.generation);
         text.push_str(FIXED);
@@ -44,8 +44,8 @@ impl Conf {
     }
 }
 
-/// Settings of every server. Nothing happens by itself if it can be helped; a frozen process is
-/// never taken for a dead one.
+/// Settings of every server. They turn off background activity where possible, and the timeouts
+/// that would treat a frozen process as dead.
 const FIXED: &str = "
 listen_addresses = '127.0.0.1'
 unix_socket_directories = ''
@@ -65,7 +65,7 @@ timezone = 'UTC'
 log_timezone = 'UTC'
 ";
 
-/// A sum of the fixed settings, which tells one set of them from another (FNV-1a).
+/// Returns an FNV-1a hash of the fixed settings.
 pub fn sum() -> u32 {
     FIXED.bytes().fold(0x811c_9dc5, |sum, byte| (sum ^ u32::from(byte)).wrapping_mul(0x0100_0193))
 }

@@ -1,4 +1,5 @@
-//! What is done to the files of real servers: reading, tearing, copying, rewinding.
+//! File operations on real servers: reading the control file, zeroing WAL, base backups and
+//! rewinds.
 
 use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
@@ -11,11 +12,11 @@ use super::throttle::Throttle;
 use super::{Live, conf};
 use crate::servers::{Control, Lsn, Name, Play, Rewound};
 
-/// How much of a rewind's data is held back when it is interrupted.
+/// Number of bytes withheld from a rewind in order to interrupt it.
 const HELD_BACK: u64 = 1 << 20;
 
 impl Live {
-    /// What `pg_controldata` says.
+    /// Reads the control file with `pg_controldata`.
     pub(super) fn control_file(&self, name: Name) -> Control {
         let data = self.place.data(name);
         let text = self.place.run("pg_controldata", ["-D", data.to_str().unwrap()]);
@@ -30,13 +31,13 @@ impl Live {
         }
     }
 
-    /// Zeroes WAL. Of several files of one segment it is that of the newest timeline.
+    /// Zeroes a range of WAL. If a segment has several files, uses the one of the newest timeline.
     pub(super) fn zero_wal(&self, name: Name, from: Lsn, to: Lsn) {
         let wal = self.place.data(name).join("pg_wal");
         let files = names_of(&wal);
         for number in from / SEGMENT.. {
-            // A segment's name: timeline, and its number in two parts of which the second counts
-            // the segments of 4 GiB (manual, section 70.3.2).
+            // A segment's name is the timeline, then the segment number in two parts. The second
+            // part counts segments within 4 GiB (manual, section 70.3.2).
             let part = (1 << 32) / SEGMENT;
             let suffix = format!("{:08X}{:08X}", number / part, number % part);
             let file = files.iter().filter(|f| f.len() == 24 && f.ends_with(&suffix)).max();
@@ -48,7 +49,7 @@ impl Live {
         }
     }
 
-    /// The timelines of the history files.
+    /// Returns the timelines that have a history file.
     pub(super) fn history_files(&self, name: Name) -> BTreeSet<u32> {
         names_of(&self.place.data(name).join("pg_wal"))
             .iter()
@@ -56,7 +57,7 @@ impl Live {
             .collect()
     }
 
-    /// Runs `pg_basebackup` and gives the position of the end.
+    /// Runs `pg_basebackup` and returns the backup's end LSN.
     pub(super) fn base_backup(&mut self, name: Name, of: Name) -> Lsn {
         let port = self.server(of).port.to_string();
         let data = self.place.data(name);
@@ -70,7 +71,7 @@ impl Live {
         parse_lsn(end.1)
     }
 
-    /// `pg_rewind` with a source at this port.
+    /// Builds a `pg_rewind` command for the source server on `port`.
     fn rewind_command(&self, data: &std::path::Path, port: u16) -> Command {
         let mut command = self.place.program("pg_rewind");
         let source = format!("host=127.0.0.1 port={port} user=postgres dbname=postgres");
@@ -79,7 +80,7 @@ impl Live {
         command
     }
 
-    /// Runs `pg_rewind` to its end.
+    /// Runs `pg_rewind` to completion.
     pub(super) fn run_rewind(&mut self, name: Name, source: Name) -> Rewound {
         assert!(self.ended(name), "{name} runs");
         let port = self.server(source).port;
@@ -95,8 +96,8 @@ impl Live {
         }
     }
 
-    /// Runs `pg_rewind` and kills it when almost all data has passed: a first run, on a copy,
-    /// says how much there is.
+    /// Runs `pg_rewind` and kills it when almost all data is transferred. A first run on a copy
+    /// measures the amount.
     pub(super) fn interrupt_rewind(&mut self, name: Name, source: Name) {
         assert!(self.ended(name), "{name} runs");
         let port = self.server(source).port;
@@ -110,14 +111,15 @@ impl Live {
         let part = Throttle::new(port, whole.passed() - HELD_BACK);
         let mut rewind = self.rewind_command(&data, part.port()).spawn().unwrap();
         self.await_that("the rewind waits for data", |_| part.holds());
-        // What has passed is written before the program asks for more: wait until it sleeps.
+        // `pg_rewind` writes what it has received before it asks for more, so wait until it is
+        // idle.
         let process = super::process::Proc::find(rewind.id() as i32).expect("the rewind");
         self.stays("the rewind waits for data", |_| process.is_alive());
         rewind.kill().unwrap();
         rewind.wait().unwrap();
     }
 
-    /// Writes the settings of a server, and gives their size in bytes.
+    /// Writes a server's settings and returns their size in bytes.
     pub(super) fn write_conf(&mut self, name: Name) -> u64 {
         let follows = self.server(name).conf.follows.map(|of| (of, self.server(of).port));
         let server = self.server(name);
@@ -127,13 +129,12 @@ impl Live {
     }
 }
 
-/// The names of the files of a directory.
 fn names_of(dir: &PathBuf) -> Vec<String> {
     let entries = fs::read_dir(dir).unwrap();
     entries.map(|e| e.unwrap().file_name().into_string().unwrap()).collect()
 }
 
-/// A position as PostgreSQL prints it.
+/// Parses an LSN in PostgreSQL's text format.
 fn parse_lsn(text: &str) -> Lsn {
     let (high, low) = text.trim().split_once('/').expect("a position");
     u64::from_str_radix(high, 16).unwrap() << 32 | u64::from_str_radix(low, 16).unwrap()

@@ -1,4 +1,4 @@
-//! What scenarios do, done to real servers.
+//! Implements the operations of conformance scenarios on real servers.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -45,7 +45,8 @@ impl Servers for Live {
         let mut command = self.place.program("postgres");
         command.arg("-D").arg(self.place.data(name));
         command.stdout(log.try_clone().unwrap()).stderr(log);
-        // SAFETY: prctl is async-signal-safe. It lets the server end with us, if we are killed.
+        // SAFETY: prctl is async-signal-safe. It makes the server exit if the test process is
+        // killed.
         unsafe {
             command.pre_exec(|| Ok(nix::sys::prctl::set_pdeathsig(Signal::SIGQUIT)?));
         }
@@ -109,7 +110,8 @@ impl Servers for Live {
 
     fn freeze(&mut self, name: Name, process: Process) {
         let found = self.process(name, process);
-        // One that sleeps in the kernel waits for something; asleep for a while, it holds no lock.
+        // A process that sleeps in the kernel is waiting for something. After a while asleep, it
+        // holds no lock.
         self.await_that("the process sleeps", |_| found.state() == Some('S'));
         found.signal(Signal::SIGSTOP);
         self.await_that("the process is stopped", |_| found.state() == Some('T'));

@@ -1,5 +1,5 @@
-//! Where real servers live: programs, user, directories, ports, and the data directory that all
-//! of them descend from.
+//! Environment of the real servers: PostgreSQL binaries, OS user, temporary directories, and the
+//! template data directory that all servers are copied from.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -13,27 +13,28 @@ use nix::unistd::User;
 /// The size of a WAL segment. Small ones keep the copies small.
 pub const SEGMENT: u64 = 1 << 20;
 
-/// The first part of the template's name. It goes on with the version of PostgreSQL, and with a
-/// sum of the settings, which are part of it.
+/// Prefix of the template's name. The PostgreSQL version follows, then a hash of the settings,
+/// which are part of the template.
 const TEMPLATE: &str = "conformance-template-2";
 
-/// The programs, the user that runs them, and a directory that is removed in the end.
+/// The PostgreSQL binaries, the user that runs them, and a temporary directory that is removed on
+/// drop.
 pub struct Place {
     bin: PathBuf,
-    /// Uid and gid to change to; `None` where we are not root.
+    /// UID and GID to switch to; `None` unless running as root.
     user: Option<(u32, u32)>,
     root: tempfile::TempDir,
 }
 
 impl Place {
-    /// Finds the programs and makes the directory.
+    /// Locates the binaries and creates the directory.
     pub fn new() -> Self {
         let user = nix::unistd::geteuid().is_root().then(|| {
             let user = User::from_name("postgres").unwrap().expect("a user named postgres");
             (user.uid.as_raw(), user.gid.as_raw())
         });
-        // Servers sync their files as they do in production. In memory that takes no time; and
-        // nothing here ends the machine, so the difference cannot be seen.
+        // Servers fsync as in production. On tmpfs that takes no time, and no test crashes the
+        // machine, so the difference is not observable.
         let memory = Path::new("/dev/shm");
         let parent = if memory.is_dir() { memory.to_path_buf() } else { std::env::temp_dir() };
         let root =
@@ -44,17 +45,16 @@ impl Place {
         place
     }
 
-    /// The directory of everything.
     pub fn root(&self) -> &Path {
         self.root.path()
     }
 
-    /// The data directory of a server.
+    /// Returns the data directory of a server.
     pub fn data(&self, name: &str) -> PathBuf {
         self.root.path().join(name)
     }
 
-    /// A program of PostgreSQL, to be run as the right user, without our environment.
+    /// Builds a command for a PostgreSQL program, run as the right user with a clean environment.
     pub fn program(&self, program: &str) -> Command {
         let mut command = Command::new(self.bin.join(program));
         command.env_clear().env("PATH", &self.bin).env("TZ", "UTC").env("LC_ALL", "C");
@@ -65,32 +65,32 @@ impl Place {
         command
     }
 
-    /// Removes the System V shared memory of a server that was killed: nobody else does. Its number
-    /// is in the lock file (`miscinit.c`, `AddToDataDirLockFile`: line 7).
+    /// Removes the System V shared memory of a killed server, which would otherwise leak. Its ID is
+    /// in line 7 of the lock file (`miscinit.c`, `AddToDataDirLockFile`).
     pub fn remove_shared_memory(&self, data: &Path) {
         let lock = fs::read_to_string(data.join("postmaster.pid")).unwrap_or_default();
         let number = lock.lines().nth(6).and_then(|l| l.split_ascii_whitespace().nth(1));
         if let Some(number) = number.and_then(|n| n.parse().ok()) {
-            // SAFETY: integers, and a null pointer that this operation does not read. Failure
-            // means that it is gone already.
+            // SAFETY: the arguments are integers and a null pointer that this operation does not
+            // read. Failure means that the segment is already gone.
             unsafe { libc::shmctl(number, libc::IPC_RMID, std::ptr::null_mut()) };
         }
     }
 
-    /// Gives a file or directory to the user that runs the programs.
+    /// Changes the owner of a file or directory to the user that runs the programs.
     pub fn own(&self, path: &Path) {
         if let Some((uid, gid)) = self.user {
             chown(path, Some(uid), Some(gid)).unwrap();
         }
     }
 
-    /// Writes a file that the servers own.
+    /// Writes a file owned by the servers' user.
     pub fn write(&self, path: &Path, text: &str) {
         fs::write(path, text).unwrap();
         self.own(path);
     }
 
-    /// Makes a data directory as a copy of the template.
+    /// Creates a data directory as a copy of the template.
     pub fn copy_template(&self, data: &Path) {
         let dir = Path::new(env!("CARGO_TARGET_TMPDIR"));
         let version = self.run("postgres", ["--version"]);
@@ -112,27 +112,27 @@ impl Place {
         self.copy(&template, data);
     }
 
-    /// Makes a data directory with an empty table `t`.
+    /// Creates a data directory with an empty table `t`.
     fn initdb(&self, data: &Path) {
         let segment = format!("--wal-segsize={}", SEGMENT >> 20);
         let fixed = ["-A", "trust", "-U", "postgres", "--no-sync", "--no-instructions"];
         let variable = ["--locale=C", "-E", "UTF8", &segment, "-D", data.to_str().unwrap()];
         self.run("initdb", fixed.into_iter().chain(variable));
-        // A standby compares its limits with those that the WAL names.
+        // A standby compares its limits with those recorded in the WAL.
         let settings = super::conf::Conf::default().text("template", 1024, None);
         self.write(&data.join("postgresql.conf"), &settings);
         let mut single = self.program("postgres");
         single.args(["--single", "-F", "-D", data.to_str().unwrap(), "postgres"]);
         single.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut child = single.spawn().unwrap();
-        // Frozen catalogs: reading them later writes no hints, and so no WAL.
+        // Freeze the catalogs, so that reading them later sets no hint bits and writes no WAL.
         let sql = b"CREATE TABLE t (row bigint NOT NULL, filler text)\nVACUUM FREEZE\n";
         std::io::Write::write_all(&mut child.stdin.take().unwrap(), sql).unwrap();
         let output = child.wait_with_output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
 
-    /// Runs a program to its end and gives its output; panics if it fails.
+    /// Runs a program to completion and returns its output. Panics if it fails.
     pub fn run<A: AsRef<OsStr>>(&self, program: &str, args: impl IntoIterator<Item = A>) -> String {
         let output = self.program(program).args(args).output().unwrap();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -140,7 +140,7 @@ impl Place {
         text(&output.stdout)
     }
 
-    /// Copies a directory with all that is in it, for the user that runs the programs.
+    /// Copies a directory recursively, owned by the user that runs the programs.
     pub fn copy(&self, from: &Path, to: &Path) {
         fs::create_dir(to).unwrap();
         fs::set_permissions(to, fs::Permissions::from_mode(0o700)).unwrap();
@@ -158,7 +158,7 @@ impl Place {
     }
 }
 
-/// The directory of the programs: `PGBIN`, or else of the newest version.
+/// Returns the directory of the binaries: `PGBIN`, or else that of the newest installed version.
 fn find_programs() -> PathBuf {
     if let Some(dir) = std::env::var_os("PGBIN") {
         return dir.into();

@@ -1,4 +1,4 @@
-//! Processes of real servers, found by the directory that they run in.
+//! Finds and signals the processes of real servers, by their working directory.
 
 use std::fs;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::path::Path;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-/// A process. Its start tells it from a later one with the same number.
+/// A process. Its start time distinguishes it from a later one with the same PID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Proc {
     pid: i32,
@@ -14,39 +14,39 @@ pub struct Proc {
 }
 
 impl Proc {
-    /// The process of this number, if there is one.
+    /// Returns the process with this PID, if any.
     pub fn find(pid: i32) -> Option<Self> {
         Some(Self { pid, start: stat(pid)?.1 })
     }
 
-    /// Its state letter (proc_pid_stat(5)); `None` once it is gone.
+    /// Returns the state letter (proc_pid_stat(5)), or `None` once the process is gone.
     pub fn state(self) -> Option<char> {
         stat(self.pid).filter(|s| s.1 == self.start).map(|s| s.0)
     }
 
-    /// How many bytes it has read so far (proc_pid_io(5)).
+    /// Returns the number of bytes read so far (proc_pid_io(5)).
     pub fn has_read(self) -> u64 {
         let text = fs::read_to_string(format!("/proc/{}/io", self.pid)).unwrap_or_default();
         let line = text.lines().find_map(|l| l.strip_prefix("rchar: "));
         line.and_then(|l| l.parse().ok()).unwrap_or_else(|| panic!("no rchar in {text:?}"))
     }
 
-    /// Whether it is there and no zombie.
+    /// Checks whether the process exists and is not a zombie.
     pub fn is_alive(self) -> bool {
         self.state().is_some_and(|s| !matches!(s, 'Z' | 'X'))
     }
 
-    /// Sends a signal, if it is still there.
+    /// Sends a signal if the process still exists.
     pub fn signal(self, signal: Signal) {
         if self.is_alive() {
-            // It may end between the two; that is no failure.
+            // It may exit between the check and the signal, which is harmless.
             let _ = kill(Pid::from_raw(self.pid), signal);
         }
     }
 }
 
-/// State and start of a process: fields 3 and 22 of proc_pid_stat(5). The second field, the name,
-/// may hold anything.
+/// Returns the state and start time of a process: fields 3 and 22 of proc_pid_stat(5). The second
+/// field, the name, may contain any character.
 fn stat(pid: i32) -> Option<(char, u64)> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let (_, rest) = text.rsplit_once(')')?;
@@ -54,8 +54,8 @@ fn stat(pid: i32) -> Option<(char, u64)> {
     Some((fields.first()?.chars().next()?, fields.get(19)?.parse().ok()?))
 }
 
-/// Every living process whose working directory is `dir` or below it, the one with the smallest
-/// number first. All processes of a server run in its data directory.
+/// Returns all live processes whose working directory is `dir` or below it, in PID order. All
+/// processes of a server run in its data directory.
 pub fn of_directory(dir: &Path) -> Vec<Proc> {
     let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
     let mut pids: Vec<i32> =
@@ -68,7 +68,7 @@ pub fn of_directory(dir: &Path) -> Vec<Proc> {
         .collect()
 }
 
-/// Kills what runs in `dir`, by number, until nothing is left.
+/// Kills the processes running in `dir` by PID, until none is left.
 pub fn kill_directory(dir: &Path) {
     for _ in 0..2000 {
         let left = of_directory(dir);
@@ -80,6 +80,6 @@ pub fn kill_directory(dir: &Path) {
         }
         super::moment();
     }
-    // A test that is failing already must not be aborted.
+    // A second panic would abort a test that is already failing.
     assert!(std::thread::panicking(), "processes are left in {}", dir.display());
 }

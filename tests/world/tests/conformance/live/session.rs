@@ -1,4 +1,4 @@
-//! Sessions with real servers.
+//! SQL sessions with real servers.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -8,17 +8,17 @@ use tokio_postgres::{AsyncMessage, CancelToken, Client, NoTls, SimpleQueryMessag
 
 use crate::servers::Outcome;
 
-/// Longest time for a connection, and for a statement that is no write.
+/// Timeout for connecting, and for statements other than writes.
 const SOON: Duration = Duration::from_secs(5);
 
-/// A session whose statements are answered at once.
+/// A session for statements that return without waiting.
 pub struct Session {
     client: Client,
     warnings: Arc<Mutex<Vec<String>>>,
 }
 
 impl Session {
-    /// Connects to the server at a port.
+    /// Connects to the server on `port`.
     pub fn open(runtime: &Runtime, port: u16) -> Result<Self, String> {
         let mut config = tokio_postgres::Config::new();
         config.host("127.0.0.1").port(port).user("postgres").dbname("postgres");
@@ -45,7 +45,7 @@ impl Session {
         Ok(Self { client, warnings })
     }
 
-    /// Runs a statement and gives the rows as text, an absent value as nothing.
+    /// Runs a statement and returns the rows as text, with NULL as an empty string.
     pub fn query(&self, runtime: &Runtime, sql: &str) -> Result<Vec<Vec<String>>, String> {
         let answer = runtime.block_on(async {
             let query = self.client.simple_query(sql);
@@ -61,7 +61,7 @@ impl Session {
         Ok(messages.into_iter().filter_map(row).collect())
     }
 
-    /// Keeps the session for one statement that may wait.
+    /// Dedicates the session to one statement that may block.
     pub fn keep_for(self, runtime: &Runtime, sql: String) -> Statement {
         let pid = self.query(runtime, "SELECT pg_backend_pid()").unwrap()[0][0].parse().unwrap();
         let cancel = self.client.cancel_token();
@@ -69,24 +69,23 @@ impl Session {
     }
 }
 
-/// A statement that may wait, with its session.
+/// A statement that may block, with its session.
 pub struct Statement {
-    /// The backend that executes it.
+    /// PID of the backend that executes it.
     pub pid: i32,
     sql: String,
     cancel: CancelToken,
-    /// Until it is sent.
+    /// Present until the statement is sent.
     session: Option<Session>,
     outcome: Arc<Mutex<Option<Outcome>>>,
 }
 
 impl Statement {
-    /// The session, as long as the statement is not sent.
+    /// Returns the session. Panics if the statement was already sent.
     pub fn session(&self) -> &Session {
         self.session.as_ref().expect("the statement is not sent yet")
     }
 
-    /// Sends the statement.
     pub fn send(&mut self, runtime: &Runtime) {
         let session = self.session.take().expect("a statement is sent once");
         let (sql, answer) = (self.sql.clone(), Arc::clone(&self.outcome));
@@ -101,23 +100,23 @@ impl Statement {
         });
     }
 
-    /// How it ended.
+    /// Returns the outcome, or `None` while the statement is pending.
     pub fn outcome(&self) -> Option<Outcome> {
         *self.outcome.lock().unwrap()
     }
 
-    /// Asks for its cancellation.
+    /// Sends a cancel request.
     pub fn cancel(&self, runtime: &Runtime) {
         runtime.block_on(self.cancel.cancel_query(NoTls)).unwrap();
     }
 }
 
-/// Whether the server said ERROR: the statement failed and the session lives.
+/// Checks for severity ERROR: the statement failed, but the session survives.
 fn is_error(error: &tokio_postgres::Error) -> bool {
     error.as_db_error().is_some_and(|e| e.severity() == "ERROR")
 }
 
-/// An error with its cause.
+/// Formats an error, using the server's severity and message if present.
 fn full(error: &tokio_postgres::Error) -> String {
     match error.as_db_error() {
         Some(cause) => format!("{}: {}", cause.severity(), cause.message()),

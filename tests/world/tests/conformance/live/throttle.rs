@@ -1,4 +1,4 @@
-//! A way to a server that lets a bounded amount of its data pass.
+//! TCP proxy that stalls after a limited number of bytes from the server.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
-/// Accepts connections and passes them on to a server, until too much data came back from it.
+/// Forwards connections to a server until its responses exceed a byte limit.
 pub struct Throttle {
     port: u16,
     state: Arc<State>,
@@ -19,13 +19,13 @@ struct State {
 }
 
 impl Throttle {
-    /// Passes on to the server at `port`, and at most `limit` bytes back from it.
+    /// Starts a proxy to the server on `port` that forwards at most `limit` bytes from it.
     pub fn new(port: u16, limit: u64) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let own = listener.local_addr().unwrap().port();
         let state = Arc::new(State { limit, passed: 0.into(), holds: false.into() });
         let shared = Arc::clone(&state);
-        // The threads end with the connections, or with the test.
+        // The threads exit with their connections, or with the test.
         thread::spawn(move || {
             for client in listener.incoming() {
                 let server = TcpStream::connect(("127.0.0.1", port)).unwrap();
@@ -37,17 +37,17 @@ impl Throttle {
         Self { port: own, state }
     }
 
-    /// Where it listens.
+    /// Returns the port that the proxy listens on.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// How many bytes came back from the server.
+    /// Returns the number of bytes received from the server.
     pub fn passed(&self) -> u64 {
         self.state.passed.load(Ordering::SeqCst)
     }
 
-    /// Whether it holds data back.
+    /// Checks whether the limit was reached and data is being withheld.
     pub fn holds(&self) -> bool {
         self.state.holds.load(Ordering::SeqCst)
     }
@@ -57,7 +57,7 @@ impl Throttle {
 fn pass(mut client: TcpStream, mut server: TcpStream, state: &State) {
     let (mut from, mut to) = (client.try_clone().unwrap(), server.try_clone().unwrap());
     let upwards = thread::spawn(move || {
-        // It ends when either side closes; that is how connections end.
+        // The copy ends when either side closes, which is normal.
         let _ = std::io::copy(&mut from, &mut to);
         let _ = to.shutdown(Shutdown::Both);
     });
@@ -65,7 +65,7 @@ fn pass(mut client: TcpStream, mut server: TcpStream, state: &State) {
     while let Ok(count @ 1..) = server.read(&mut buffer) {
         if state.passed.fetch_add(count as u64, Ordering::SeqCst) + count as u64 > state.limit {
             state.holds.store(true, Ordering::SeqCst);
-            // The client sees an open connection without data until it goes away.
+            // The client sees an open connection without data until it disconnects.
             let _ = upwards.join();
             return;
         }

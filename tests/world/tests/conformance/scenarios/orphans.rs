@@ -1,8 +1,8 @@
-//! What is left when processes die alone, and how servers stop.
+//! Conformance scenarios for orphaned backends, killed or stopped processes, and shutdown.
 
 use crate::servers::{Commit, Name, Outcome, Play, Process, Write};
 
-/// A stopped backend that was sent an insertion before its postmaster died.
+/// Sends an insert to a stopped backend, then kills its postmaster.
 fn sent_to_an_orphan(s: &mut impl Play, name: Name) -> Write {
     let write = s.prepare(name, 1, Commit::On);
     s.freeze(name, Process::Backend(write));
@@ -12,8 +12,8 @@ fn sent_to_an_orphan(s: &mut impl Play, name: Name) -> Write {
     write
 }
 
-/// A commit that waits for standbys when the postmaster dies is never answered; it is there after
-/// recovery (`syncrep.c`, `SyncRepWaitForLSN`: `WL_POSTMASTER_DEATH`).
+/// A commit that is waiting for standbys when the postmaster dies gets no reply, but is present
+/// after recovery (`syncrep.c`, `SyncRepWaitForLSN`: `WL_POSTMASTER_DEATH`).
 pub fn a_waiting_commit_is_lost_with_the_postmaster(s: &mut impl Play) {
     s.cluster(&["b"]);
     s.names("a", "ANY 1 (b)", &["b"]);
@@ -27,8 +27,8 @@ pub fn a_waiting_commit_is_lost_with_the_postmaster(s: &mut impl Play) {
     s.shows("a", &[1]);
 }
 
-/// A commit that was released before the postmaster died is acknowledged whenever its backend
-/// comes to it (`syncrep.c`: the state in shared memory is looked at before all else).
+/// A commit that was released before the postmaster died is acknowledged whenever its backend runs
+/// again (`syncrep.c`: the state in shared memory is checked first).
 pub fn a_released_commit_is_acknowledged_by_an_orphan(s: &mut impl Play) {
     s.cluster(&["b"]);
     s.names("a", "ANY 1 (b)", &["b"]);
@@ -46,8 +46,8 @@ pub fn a_released_commit_is_acknowledged_by_an_orphan(s: &mut impl Play) {
     s.ends("a");
 }
 
-/// An orphaned backend executes what it was sent before the postmaster died, and acknowledges it
-/// (`pqcomm.c`, `be-secure.c`: the postmaster's death is seen where a backend waits).
+/// An orphaned backend executes and acknowledges a statement that was sent before the postmaster
+/// died (`pqcomm.c`, `be-secure.c`: a backend notices the postmaster's death only when it waits).
 pub fn an_orphan_executes_what_it_was_sent(s: &mut impl Play) {
     s.primary("a");
     let write = sent_to_an_orphan(s, "a");
@@ -58,8 +58,8 @@ pub fn an_orphan_executes_what_it_was_sent(s: &mut impl Play) {
     s.shows("a", &[1]);
 }
 
-/// What an orphaned backend is sent after the postmaster's death it does not execute, for it sees
-/// that death first (`latch.c`, `WaitEventSetWait`: one event at a time, in their order).
+/// An orphaned backend does not execute a statement sent after the postmaster's death, because it
+/// notices the death first (`latch.c`, `WaitEventSetWait`: one event at a time, in order).
 pub fn an_orphan_does_not_execute_what_it_is_sent_later(s: &mut impl Play) {
     s.primary("a");
     let write = s.prepare("a", 1, Commit::On);
@@ -74,8 +74,8 @@ pub fn an_orphan_does_not_execute_what_it_is_sent_later(s: &mut impl Play) {
     assert!(s.rows("a").is_empty());
 }
 
-/// An orphan that has to wait for standbys is not answered: the walsenders end with the
-/// postmaster (`walsender.c`, `WalSndWait`: exits on the postmaster's death).
+/// An orphaned backend that has to wait for standbys never replies, because the walsenders exit
+/// with the postmaster (`walsender.c`, `WalSndWait`).
 pub fn an_orphan_is_not_released(s: &mut impl Play) {
     s.cluster(&["b"]);
     s.names("a", "ANY 1 (b)", &["b"]);
@@ -86,17 +86,17 @@ pub fn an_orphan_is_not_released(s: &mut impl Play) {
     s.ends("a");
     assert!(s.rows("b").is_empty());
     s.start("a").unwrap();
-    // It was flushed before it waited.
+    // The commit was flushed before it waited.
     s.shows("a", &[1]);
 }
 
-/// An orphaned backend of a standby writes nothing either: that the server recovers is in shared
-/// memory, and outlives the startup process (`xlog.c`, `RecoveryInProgress`).
+/// An orphaned backend of a standby cannot write either: the recovery flag is in shared memory and
+/// outlives the startup process (`xlog.c`, `RecoveryInProgress`).
 pub fn an_orphan_of_a_standby_writes_nothing(s: &mut impl Play) {
     s.cluster(&["b"]);
     let write = sent_to_an_orphan(s, "b");
     s.thaw("b", Process::Backend(write));
-    // It may see the postmaster's death first.
+    // The backend may notice the postmaster's death first.
     assert!(matches!(s.answer(write), Outcome::Refused | Outcome::Lost));
     s.ends("b");
     assert!(s.rows("a").is_empty());
@@ -118,7 +118,7 @@ pub fn an_orphan_keeps_a_new_postmaster_away(s: &mut impl Play) {
     s.start("a").unwrap();
 }
 
-/// The same for a process that serves no client.
+/// A stopped auxiliary process also prevents a new postmaster from starting.
 pub fn a_stopped_checkpointer_keeps_a_new_postmaster_away(s: &mut impl Play) {
     s.primary("a");
     s.freeze("a", Process::Checkpointer);
@@ -130,8 +130,8 @@ pub fn a_stopped_checkpointer_keeps_a_new_postmaster_away(s: &mut impl Play) {
     s.start("a").unwrap();
 }
 
-/// A fast shutdown ends sessions, writes its checkpoint, and ends when the standbys have it
-/// (`walsender.c`, `WalSndDone`; manual, section 19.5). The standby of such a primary has all.
+/// A fast shutdown terminates sessions, writes its checkpoint, and completes once the standbys have
+/// it (`walsender.c`, `WalSndDone`; manual, section 19.5). The standbys then have all WAL.
 pub fn a_fast_shutdown_waits_for_the_standbys(s: &mut impl Play) {
     s.cluster(&["b"]);
     s.freeze("b", Process::Receiver);
@@ -147,8 +147,7 @@ pub fn a_fast_shutdown_waits_for_the_standbys(s: &mut impl Play) {
     s.shows("b", &[1]);
 }
 
-/// A walsender that is told to end does so also during a shutdown; its standby then lacks what
-/// it was not sent.
+/// A walsender can be terminated during a shutdown. Its standby then lacks the unsent WAL.
 pub fn a_shutdown_goes_on_without_a_walsender_that_ends(s: &mut impl Play) {
     s.cluster(&["b"]);
     let sender = s.sender("a", "b").id;
@@ -162,7 +161,8 @@ pub fn a_shutdown_goes_on_without_a_walsender_that_ends(s: &mut impl Play) {
     assert!(s.control("a").shut_down);
 }
 
-/// A commit that waits for standbys is ended by a fast shutdown without an answer, and stays.
+/// A fast shutdown terminates a commit that waits for standbys without a reply. The commit
+/// persists.
 pub fn a_fast_shutdown_ends_waits(s: &mut impl Play) {
     s.cluster(&["b"]);
     s.names("a", "ANY 1 (b)", &["b"]);
@@ -176,8 +176,8 @@ pub fn a_fast_shutdown_ends_waits(s: &mut impl Play) {
     s.shows("a", &[1]);
 }
 
-/// When a backend is killed all end, for shared memory may be broken; waiting commits are not
-/// answered (`postmaster.c`, `HandleChildCrash`; manual, section 20.13).
+/// When a backend is killed, all processes exit because shared memory may be corrupt. Waiting
+/// commits get no reply (`postmaster.c`, `HandleChildCrash`; manual, section 20.13).
 pub fn a_killed_backend_ends_the_server(s: &mut impl Play) {
     s.cluster(&["b"]);
     s.names("a", "ANY 1 (b)", &["b"]);
@@ -189,8 +189,8 @@ pub fn a_killed_backend_ends_the_server(s: &mut impl Play) {
     s.ends("a");
 }
 
-/// With `restart_after_crash` it opens again by itself, and shows commits that no standby has
-/// (`postmaster.c`, `PostmasterStateMachine`; manual, section 20.13).
+/// With `restart_after_crash`, the server restarts automatically and shows commits that no standby
+/// has (`postmaster.c`, `PostmasterStateMachine`; manual, section 20.13).
 pub fn restart_after_crash_shows_what_no_standby_has(s: &mut impl Play) {
     s.cluster(&["b"]);
     s.names("a", "ANY 1 (b)", &["b"]);
@@ -200,14 +200,14 @@ pub fn restart_after_crash_shows_what_no_standby_has(s: &mut impl Play) {
     let victim = s.prepare("a", 2, Commit::On);
     s.murder("a", Process::Backend(victim));
     assert_eq!(s.answer(write), Outcome::Lost);
-    // A session of before the crash may still answer.
+    // A session from before the crash may still respond.
     s.await_that("it accepts sessions", |s| s.connects("a") && s.accepts("a"));
     s.shows("a", &[1]);
     assert!(s.rows("b").is_empty());
 }
 
-/// A postmaster that is stopped opens no session; sessions that are open go on, and so do
-/// walsenders (`postmaster.c`, `ServerLoop`).
+/// A stopped postmaster accepts no new sessions. Open sessions and walsenders continue
+/// (`postmaster.c`, `ServerLoop`).
 pub fn a_stopped_postmaster_leaves_open_sessions_alone(s: &mut impl Play) {
     s.cluster(&["b"]);
     s.names("a", "ANY 1 (b)", &["b"]);
@@ -221,7 +221,7 @@ pub fn a_stopped_postmaster_leaves_open_sessions_alone(s: &mut impl Play) {
     s.shows("a", &[1]);
 }
 
-/// Settings that were written while the postmaster was stopped are read when it goes on.
+/// Settings written while the postmaster was stopped are loaded when it continues.
 pub fn a_stopped_postmaster_reads_settings_later(s: &mut impl Play) {
     s.cluster(&["b"]);
     s.freeze("a", Process::Postmaster);
@@ -231,7 +231,7 @@ pub fn a_stopped_postmaster_reads_settings_later(s: &mut impl Play) {
     s.await_that("the list is read", |s| s.sender("a", "b").listed);
 }
 
-/// A checkpointer that is stopped holds a fast shutdown up, and no commit (`postmaster.c`,
+/// A stopped checkpointer blocks a fast shutdown, but not commits (`postmaster.c`,
 /// `PM_WAIT_BACKENDS` and `PM_SHUTDOWN`).
 pub fn a_stopped_checkpointer_holds_a_shutdown_up(s: &mut impl Play) {
     s.primary("a");

@@ -1,8 +1,8 @@
-//! What `pg_rewind` does, and what it leaves when it does not come to its end.
+//! Conformance scenarios for `pg_rewind`, including interrupted runs.
 
 use crate::servers::{Play, Process, Rewound};
 
-/// A primary `a` that has rows of its own, stopped, and `b`, promoted before it had them.
+/// Sets up a stopped primary `a` with rows that its running standby `b` lacks.
 fn diverged<S: Play>(s: &mut S) {
     s.cluster(&["b"]);
     s.put("a", 1);
@@ -16,8 +16,8 @@ fn diverged<S: Play>(s: &mut S) {
     s.shows("b", &[1]);
 }
 
-/// Before the source's first checkpoint on its new timeline its control file names the old one:
-/// nothing is done, and it is called a success. After it the directory is turned back
+/// Until the source's first checkpoint on its new timeline, its control file names the old one, and
+/// `pg_rewind` succeeds without doing anything. After that checkpoint it rewinds the directory
 /// (`pg_rewind.c`, `main`: "source and target cluster are on the same timeline").
 pub fn a_rewind_before_the_first_checkpoint_does_nothing(s: &mut impl Play) {
     diverged(s);
@@ -27,7 +27,7 @@ pub fn a_rewind_before_the_first_checkpoint_does_nothing(s: &mut impl Play) {
     assert_eq!(s.rewind("a", "b"), Rewound::NotRequired);
     s.thaw("b", Process::Checkpointer);
     s.checkpoint("b");
-    // The directory is what it was.
+    // The directory is unchanged.
     assert_eq!(s.control("a").timeline, 1);
 
     assert_eq!(s.rewind("a", "b"), Rewound::Done);
@@ -39,7 +39,7 @@ pub fn a_rewind_before_the_first_checkpoint_does_nothing(s: &mut impl Play) {
     s.shows("a", &[1, 3, 4]);
 }
 
-/// Two servers that took the same timeline number are one history to a rewind
+/// `pg_rewind` treats two servers with the same timeline ID as having the same history
 /// (`pg_rewind.c`, `main`).
 pub fn a_rewind_takes_equal_numbers_for_one_history(s: &mut impl Play) {
     diverged(s);
@@ -53,8 +53,7 @@ pub fn a_rewind_takes_equal_numbers_for_one_history(s: &mut impl Play) {
     assert_eq!(s.rewind("a", "b"), Rewound::NotRequired);
 }
 
-/// A server without WAL of its own needs no rewind: it is behind the fork
-/// (`pg_rewind.c`, `main`: `divergerec`).
+/// A server whose WAL ends before the fork needs no rewind (`pg_rewind.c`, `main`: `divergerec`).
 pub fn a_rewind_of_a_server_behind_the_fork_does_nothing(s: &mut impl Play) {
     s.cluster(&["b", "c"]);
     s.put("a", 1);
@@ -73,10 +72,10 @@ pub fn a_rewind_of_a_server_behind_the_fork_does_nothing(s: &mut impl Play) {
     s.shows("c", &[1, 2]);
 }
 
-/// A rewind that was killed leaves a control file that says nothing of it, and a directory that
-/// does not start (manual, "pg_rewind": "the data folder of the target is likely not in a state
-/// that can be recovered"; `pg_rewind.c`, `perform_rewind`: files that only the target has are
-/// removed first, the label of the backup and the control file are written last).
+/// A killed rewind leaves an unchanged control file and a directory that does not start (manual,
+/// "pg_rewind": "the data folder of the target is likely not in a state that can be recovered";
+/// `pg_rewind.c`, `perform_rewind`: files that only the target has are removed first, and the
+/// backup label and control file are written last).
 pub fn an_interrupted_rewind_leaves_a_broken_directory(s: &mut impl Play) {
     s.cluster(&["b"]);
     s.put("a", 1);
@@ -98,6 +97,7 @@ pub fn an_interrupted_rewind_leaves_a_broken_directory(s: &mut impl Play) {
 
     s.rewind_halfway("a", "b");
     assert_eq!(s.control("a"), before, "the control file is written last");
-    // The WAL that the control file names is gone: what only the target has is removed first.
+    // The WAL that the control file refers to is gone, because files that only the target has are
+    // removed first.
     assert!(s.start("a").is_err());
 }

@@ -1,9 +1,10 @@
-//! Standbys that follow nobody, and sessions that may not write.
+//! Conformance scenarios for standbys without an upstream, and for read-only sessions.
 
 use crate::servers::{Commit, Outcome, Play};
 
-/// A standby whose `primary_conninfo` is taken away ends its receiver and takes no WAL any more;
-/// replay of what it has flushed goes on (`xlogrecovery.c`, `StartupRequestWalReceiverRestart`).
+/// A standby whose `primary_conninfo` is cleared terminates its walreceiver and receives no more
+/// WAL. It keeps replaying what it has flushed (`xlogrecovery.c`,
+/// `StartupRequestWalReceiverRestart`).
 pub fn a_standby_that_follows_nobody_takes_no_wal(s: &mut impl Play) {
     s.cluster(&["b"]);
     s.names("a", "ANY 1 (b)", &["b"]);
@@ -23,8 +24,8 @@ pub fn a_standby_that_follows_nobody_takes_no_wal(s: &mut impl Play) {
     s.shows("b", &[1, 2]);
 }
 
-/// After a restart a standby that follows nobody has what it flushed, and knows of no received
-/// position (`walreceiverfuncs.c`, `GetWalRcvFlushRecPtr` is shared memory).
+/// After a restart, a standby without an upstream has the WAL that it flushed, but reports no
+/// receive LSN (`walreceiverfuncs.c`: `GetWalRcvFlushRecPtr` reads shared memory).
 pub fn a_restarted_standby_has_what_it_flushed(s: &mut impl Play) {
     s.cluster(&["b"]);
     s.names("a", "ANY 1 (b)", &["b"]);
@@ -38,8 +39,8 @@ pub fn a_restarted_standby_has_what_it_flushed(s: &mut impl Play) {
     s.stays("nothing is received", |s| s.flushed("b").is_none() && !s.receives("b"));
 }
 
-/// `default_transaction_read_only` holds sessions back, those that are open too; but a session may
-/// change it for itself (manual, section 20.11.1).
+/// `default_transaction_read_only` blocks writes even in open sessions, but a session can override
+/// it (manual, section 20.11.1).
 pub fn read_only_by_default_is_no_fence(s: &mut impl Play) {
     s.primary("a");
     let open = s.prepare("a", 1, Commit::On);

@@ -1,8 +1,9 @@
-//! Timelines: their numbers, who follows whom, and who is wrongly believed.
+//! Conformance scenarios for timelines: how IDs are chosen, which servers a standby follows, and
+//! false acknowledgments by diverged standbys.
 
 use crate::servers::{Commit, Outcome, Play, Process};
 
-/// A standby goes along when the server that it follows is promoted (manual, section 27.2.7).
+/// A cascaded standby switches timeline when its upstream is promoted (manual, section 27.2.7).
 pub fn a_standby_follows_a_promotion(s: &mut impl Play) {
     s.cluster(&["b"]);
     s.put("a", 1);
@@ -15,8 +16,8 @@ pub fn a_standby_follows_a_promotion(s: &mut impl Play) {
     assert_eq!(s.histories("c"), [2].into());
 }
 
-/// Promotion replays all that was received first, also where replay was paused
-/// (`xlogrecovery.c`, `WaitForWALToBecomeAvailable`: a trigger is looked at when data ends).
+/// Promotion first replays all received WAL, even if replay was paused (`xlogrecovery.c`,
+/// `WaitForWALToBecomeAvailable`: the trigger is checked when WAL runs out).
 pub fn promotion_replays_all_that_was_received(s: &mut impl Play) {
     s.cluster(&["b"]);
     s.names("a", "ANY 1 (b)", &["b"]);
@@ -28,7 +29,7 @@ pub fn promotion_replays_all_that_was_received(s: &mut impl Play) {
     s.shows("b", &[1]);
 }
 
-/// A promotion waits for the end of the walreceiver; one that is stopped holds it up
+/// A promotion waits for the walreceiver to exit, so a stopped walreceiver blocks it
 /// (`walreceiverfuncs.c`, `ShutdownWalRcv`).
 pub fn a_stopped_receiver_holds_a_promotion_up(s: &mut impl Play) {
     s.cluster(&["b"]);
@@ -43,8 +44,8 @@ pub fn a_stopped_receiver_holds_a_promotion_up(s: &mut impl Play) {
     s.shows("b", &[1, 2]);
 }
 
-/// A session that was opened on a standby writes once the standby is a primary
-/// (`xact.c`, `StartTransaction`: read-only while in recovery).
+/// A session opened on a standby can write after the promotion (`xact.c`, `StartTransaction`:
+/// read-only while in recovery).
 pub fn a_session_of_a_standby_writes_after_its_promotion(s: &mut impl Play) {
     s.cluster(&["b"]);
     let early = s.prepare("b", 1, Commit::On);
@@ -54,8 +55,8 @@ pub fn a_session_of_a_standby_writes_after_its_promotion(s: &mut impl Play) {
     s.shows("b", &[1]);
 }
 
-/// A list that a standby has before its promotion holds from the first commit on
-/// (`checkpointer.c`: it reads the settings during recovery, too).
+/// `synchronous_standby_names` set before a promotion applies from the first commit on
+/// (`checkpointer.c`: the checkpointer also reloads settings during recovery).
 pub fn a_list_set_on_a_standby_holds_after_its_promotion(s: &mut impl Play) {
     s.cluster(&["b", "c"]);
     s.set_names("b", "ANY 1 (c)");
@@ -67,8 +68,8 @@ pub fn a_list_set_on_a_standby_holds_after_its_promotion(s: &mut impl Play) {
     assert_eq!(s.answer(write), Outcome::Acknowledged);
 }
 
-/// Two promotions from one point take the same number, for neither sees the other's history file
-/// (`timeline.c`, `findNewestTimeLine`).
+/// Two standbys promoted from the same point pick the same timeline ID, because neither sees the
+/// other's history file (`timeline.c`, `findNewestTimeLine`).
 pub fn two_promotions_take_one_number(s: &mut impl Play) {
     s.cluster(&["b", "c"]);
     s.put("a", 1);
@@ -79,9 +80,9 @@ pub fn two_promotions_take_one_number(s: &mut impl Play) {
     assert_eq!(s.promote("c"), 2);
 }
 
-/// A standby follows a server with another history of the same number and says nothing. It
-/// acknowledges commits and holds other rows (`walreceiver.c`, `WalReceiverMain` compares numbers;
-/// `timeline.c` knows a timeline by its number).
+/// A standby silently follows a server that has a different history under the same timeline ID. It
+/// acknowledges commits while holding different rows (`walreceiver.c`, `WalReceiverMain` compares
+/// IDs; `timeline.c` identifies a timeline by its ID).
 pub fn another_history_of_the_same_number_is_accepted(s: &mut impl Play) {
     s.cluster(&["b", "c"]);
     s.put("a", 1);
@@ -105,8 +106,8 @@ pub fn another_history_of_the_same_number_is_accepted(s: &mut impl Play) {
     s.shows("b", &[1, 100, 3]);
 }
 
-/// A standby does not go over to a timeline that began before what it has replayed
-/// (`xlogrecovery.c`, `rescanLatestTimeLine`: "forked off current database system timeline").
+/// A standby does not switch to a timeline that forked off before its replay LSN (`xlogrecovery.c`,
+/// `rescanLatestTimeLine`: "forked off current database system timeline").
 pub fn a_timeline_that_forked_too_early_is_not_followed(s: &mut impl Play) {
     s.cluster(&["b", "c"]);
     s.put("a", 1);
@@ -115,7 +116,7 @@ pub fn a_timeline_that_forked_too_early_is_not_followed(s: &mut impl Play) {
     s.freeze("b", Process::Receiver);
     s.put("a", 2);
     s.shows("c", &[1, 2]);
-    // b's tail is lost: its receiver never flushed it.
+    // b loses the last WAL, which its walreceiver never flushed.
     s.kill("a");
     s.kill("b");
     s.follow("b", None);
@@ -125,7 +126,7 @@ pub fn a_timeline_that_forked_too_early_is_not_followed(s: &mut impl Play) {
     s.put("b", 3);
     s.follow("c", Some("b"));
     s.stays("c stays where it is", |s| s.rows("c") == [1, 2].into());
-    // Nor after a restart.
+    // It does not switch after a restart either.
     s.kill("c");
     let started = s.start("c");
     if started.is_ok() {
@@ -134,9 +135,9 @@ pub fn a_timeline_that_forked_too_early_is_not_followed(s: &mut impl Play) {
     assert!(started.is_ok(), "{started:?}");
 }
 
-/// A standby that has more WAL than the new timeline's fork still connects, and says that it has
-/// flushed as far as it has replayed. Its word releases commits that it does not have
-/// (`walreceiver.c`, `WalReceiverMain`: `LogstreamResult.Flush` begins at the replay position).
+/// A standby with WAL beyond the new timeline's fork still connects, and reports its replay LSN as
+/// flushed. That report releases commits that it does not have (`walreceiver.c`, `WalReceiverMain`:
+/// `LogstreamResult.Flush` starts at the replay LSN).
 pub fn a_diverged_standby_releases_commits_that_it_does_not_have(s: &mut impl Play) {
     s.cluster(&["b", "c"]);
     s.put("a", 1);
@@ -159,16 +160,16 @@ pub fn a_diverged_standby_releases_commits_that_it_does_not_have(s: &mut impl Pl
     assert_eq!(s.answer_with_traffic("b", write), Outcome::Acknowledged);
     assert!(!s.rows("c").contains(&3));
 
-    // What was released once stays so: commits below that position wait for nobody any more
-    // (`syncrep.c`, `SyncRepWaitForLSN`: `WalSndCtl->lsn`).
+    // The released LSN never decreases, so commits below it no longer wait at all (`syncrep.c`,
+    // `SyncRepWaitForLSN`: `WalSndCtl->lsn`).
     s.kill("c");
     s.put("b", 4);
     assert!(s.flushed("b") < Some(ahead));
 }
 
-/// Where the standby's WAL is ahead by a segment or more, the server refuses it, and is right:
-/// standbys ask for WAL from the beginning of a segment (`walreceiverfuncs.c`,
-/// `RequestXLogStreaming`; `walsender.c`, `StartReplication`: "not in this server's history").
+/// The server correctly rejects a standby whose WAL is past the fork by a segment or more, because
+/// standbys request WAL from a segment start (`walreceiverfuncs.c`, `RequestXLogStreaming`;
+/// `walsender.c`, `StartReplication`: "not in this server's history").
 pub fn a_diverged_standby_is_refused_beyond_the_segment(s: &mut impl Play) {
     s.cluster(&["b", "c"]);
     s.put("a", 1);
@@ -191,8 +192,8 @@ pub fn a_diverged_standby_is_refused_beyond_the_segment(s: &mut impl Play) {
     s.waits_on("b", write);
 }
 
-/// The same where the timeline is one: a primary that lost its tail is believed to have a standby
-/// that holds what it writes anew (as above).
+/// False acknowledgments also happen within one timeline. A primary that lost the end of its WAL
+/// believes that its standby has the new WAL written at those LSNs.
 pub fn a_standby_ahead_releases_commits_that_it_does_not_have(s: &mut impl Play) {
     s.cluster(&["b"]);
     s.put("a", 1);
@@ -203,7 +204,7 @@ pub fn a_standby_ahead_releases_commits_that_it_does_not_have(s: &mut impl Play)
     let ahead = s.replayed("b");
     s.kill("b");
     s.kill("a");
-    // A disk that lied: what was flushed is gone.
+    // Simulate a disk that ignored fsync: flushed WAL is lost.
     s.tear("a", end, None);
     s.set_names("a", "ANY 1 (b)");
     s.start("a").unwrap();
@@ -218,7 +219,7 @@ pub fn a_standby_ahead_releases_commits_that_it_does_not_have(s: &mut impl Play)
     assert!(s.flushed("a") < Some(ahead));
 }
 
-/// A standby that is ahead of a server by a segment or more is refused by it (`walsender.c`,
+/// A server rejects a standby that is ahead of it by a segment or more (`walsender.c`,
 /// `StartReplication`: "ahead of the WAL flush position of this server").
 pub fn a_standby_ahead_by_a_segment_is_refused(s: &mut impl Play) {
     s.cluster(&["b"]);
@@ -258,8 +259,8 @@ pub fn a_server_on_an_older_timeline_is_not_followed(s: &mut impl Play) {
     s.shows("c", &[1, 2, 4]);
 }
 
-/// A promotion takes the number above the newest history file, counted up from its own timeline
-/// without a gap (`timeline.c`, `findNewestTimeLine`).
+/// A promotion picks the ID after the newest history file that it finds by counting up from its own
+/// timeline without a gap (`timeline.c`, `findNewestTimeLine`).
 pub fn history_files_raise_the_number_up_to_a_gap(s: &mut impl Play) {
     s.cluster(&["b", "c"]);
     s.put("a", 1);
@@ -276,15 +277,15 @@ pub fn history_files_raise_the_number_up_to_a_gap(s: &mut impl Play) {
     assert_eq!(s.histories("c"), (2..=6).collect());
 }
 
-/// A standby that runs refuses a placed timeline that is no child of its own, and goes on; one
-/// that starts takes the newest number and ends (`xlogrecovery.c`, `rescanLatestTimeLine`,
-/// `InitWalRecovery`: "requested timeline is not a child").
+/// A running standby ignores a planted timeline that is not a child of its own. A starting standby
+/// picks the newest ID and exits (`xlogrecovery.c`, `rescanLatestTimeLine`, `InitWalRecovery`:
+/// "requested timeline is not a child").
 pub fn a_placed_timeline_stops_a_start_only(s: &mut impl Play) {
     s.cluster(&["b"]);
     s.put("a", 1);
     s.shows("b", &[1]);
     s.place_history("b", 2, 1);
-    // Its receiver comes anew, and with it the search for newer timelines.
+    // Restarting the walreceiver triggers the search for newer timelines.
     s.follow("b", None);
     s.follow("b", Some("a"));
     s.put("a", 2);

@@ -1,9 +1,11 @@
-//! Who releases a commit that waits for standbys, and what a waiting commit is.
+//! Conformance scenarios for commits that wait for synchronous standbys: their release,
+//! cancellation and visibility.
 
 use crate::servers::{Commit, Outcome, Play, Process};
 
-/// `ANY k`: the k-th newest flush position among the listed standbys releases; which of them it
-/// is does not matter (`syncrep.c`, `SyncRepGetNthLatestSyncRecPtr`; manual, section 27.2.8.2).
+/// `ANY k`: commits are released up to the k-th highest flush LSN among the listed standbys,
+/// whichever standby has it (`syncrep.c`, `SyncRepGetNthLatestSyncRecPtr`; manual, section
+/// 27.2.8.2).
 pub fn any_k_releases_at_the_kth_newest_flush(s: &mut impl Play) {
     s.cluster(&["b", "c", "d"]);
     s.names("a", "ANY 2 (b, c, d)", &["b", "c", "d"]);
@@ -19,8 +21,8 @@ pub fn any_k_releases_at_the_kth_newest_flush(s: &mut impl Play) {
     assert!(frozen < s.sender("a", "c").flushed, "b has not flushed it");
 }
 
-/// `FIRST k`: the first k of the list that are connected have to flush; that a later one has
-/// flushed does not help (`syncrep.c`, `SyncRepGetOldestSyncRecPtr`).
+/// `FIRST k`: the first k connected standbys of the list must flush. A flush by a later one does
+/// not help (`syncrep.c`, `SyncRepGetOldestSyncRecPtr`).
 pub fn first_k_waits_for_the_first_of_the_list(s: &mut impl Play) {
     s.cluster(&["b", "c"]);
     s.names("a", "FIRST 1 (b, c)", &["b", "c"]);
@@ -30,13 +32,13 @@ pub fn first_k_waits_for_the_first_of_the_list(s: &mut impl Play) {
     s.waits_on("a", write);
     s.thaw("b", Process::Receiver);
     assert_eq!(s.answer(write), Outcome::Acknowledged);
-    // Nor does it hurt that a later one has not.
+    // Nor does a later standby hold commits up.
     s.freeze("c", Process::Receiver);
     s.put("a", 2);
     s.thaw("c", Process::Receiver);
 }
 
-/// `FIRST k`: when one of the first k is gone, the next of the list counts in its place (manual,
+/// `FIRST k`: when one of the first k disconnects, the next in the list replaces it (manual,
 /// section 27.2.8.2).
 pub fn first_k_takes_the_next_for_one_that_is_gone(s: &mut impl Play) {
     s.cluster(&["b", "c"]);
@@ -48,10 +50,10 @@ pub fn first_k_takes_the_next_for_one_that_is_gone(s: &mut impl Play) {
     assert_eq!(s.answer_with_traffic("a", write), Outcome::Acknowledged);
 }
 
-/// A walsender takes the number of standbys from its own configuration, and the members of the
-/// list from what each walsender has put into shared memory. While one of them still has the old
-/// list, neither the old nor the new list decides, but a mixture (`syncrep.c`,
-/// `SyncRepGetCandidateStandbys`, `SyncRepInitConfig`).
+/// A walsender takes the required number of standbys from its own configuration, but the list's
+/// members from what each walsender has published in shared memory. While one walsender still has
+/// the old list, a mixture of both lists decides (`syncrep.c`, `SyncRepGetCandidateStandbys`,
+/// `SyncRepInitConfig`).
 pub fn a_walsender_with_the_old_list_counts_under_the_new_number(s: &mut impl Play) {
     s.cluster(&["b", "c", "d"]);
     s.names("a", "ANY 3 (b, c, d)", &["b", "c", "d"]);
@@ -63,7 +65,7 @@ pub fn a_walsender_with_the_old_list_counts_under_the_new_number(s: &mut impl Pl
     s.freeze("a", Process::Sender(old));
     s.waits_on("a", write);
 
-    // By the old list b, c, d would be needed; by the new one c and d. Only b and d have it.
+    // The old list needs b, c and d; the new one needs c and d. Only b and d have the commit.
     s.set_names("a", "ANY 2 (c, d)");
     assert_eq!(s.answer_with_traffic("a", write), Outcome::Acknowledged);
     assert!(s.sender("a", "b").listed, "b's walsender still has the old list");
@@ -79,7 +81,7 @@ pub fn a_walsender_with_the_old_list_counts_under_the_new_number(s: &mut impl Pl
     assert_eq!(s.answer(write), Outcome::Acknowledged);
 }
 
-/// A new list by itself wakes nobody: waiters are looked at when a listed standby replies
+/// A new list alone releases no commit. Waiters are checked only when a listed standby replies
 /// (`syncrep.c`, `SyncRepReleaseWaiters`; `walsender.c`, `ProcessStandbyReplyMessage`).
 pub fn a_new_list_takes_effect_with_the_next_reply(s: &mut impl Play) {
     s.cluster(&["b", "c"]);
@@ -87,7 +89,7 @@ pub fn a_new_list_takes_effect_with_the_next_reply(s: &mut impl Play) {
     s.freeze("b", Process::Receiver);
     let write = s.put_waiting("a", 1);
     s.caught_up("a", "c");
-    // c's walsender is listed by the old list and by the new one. It hears nothing from c.
+    // c's walsender is in both the old and the new list, but receives no reply from c.
     s.freeze("c", Process::Receiver);
     s.names("a", "FIRST 1 (c)", &["c"]);
     s.waits_on("a", write);
@@ -108,10 +110,10 @@ pub fn an_empty_list_releases_all(s: &mut impl Play) {
     s.thaw("b", Process::Receiver);
 }
 
-/// Whether the list is empty is what the checkpointer last said: while it has not read the new
-/// settings, commits do not wait for a list that is not empty any more, and clearing one releases
-/// nobody (`syncrep.c`, `SyncRepWaitForLSN`, `SyncRepUpdateSyncStandbysDefined`;
-/// `checkpointer.c`, `UpdateSharedMemoryConfig`).
+/// The checkpointer publishes whether the list is empty. Until it has reloaded, commits do not wait
+/// for a newly set list, and clearing the list releases no commit (`syncrep.c`,
+/// `SyncRepWaitForLSN`, `SyncRepUpdateSyncStandbysDefined`; `checkpointer.c`,
+/// `UpdateSharedMemoryConfig`).
 pub fn the_checkpointer_says_whether_the_list_is_empty(s: &mut impl Play) {
     s.cluster(&["b"]);
     s.freeze("a", Process::Checkpointer);
@@ -137,8 +139,8 @@ pub fn the_checkpointer_says_whether_the_list_is_empty(s: &mut impl Play) {
     assert_eq!(s.answer(write), Outcome::Acknowledged);
 }
 
-/// A wait that is cancelled ends with success and a warning: the commit stays, is visible, and may
-/// be on no standby (`syncrep.c`, `SyncRepWaitForLSN`).
+/// A canceled wait succeeds with a warning. The commit persists and is visible, although possibly
+/// no standby has it (`syncrep.c`, `SyncRepWaitForLSN`).
 pub fn a_cancelled_wait_is_a_commit_with_a_warning(s: &mut impl Play) {
     s.cluster(&["b"]);
     s.names("a", "ANY 1 (b)", &["b"]);
@@ -149,7 +151,7 @@ pub fn a_cancelled_wait_is_a_commit_with_a_warning(s: &mut impl Play) {
     assert_eq!(s.answer(write), Outcome::Warned);
     s.shows("a", &[1]);
 
-    // The standby's process never flushed it, and the primary is lost.
+    // The standby never flushed the commit, and the primary is lost.
     s.kill("a");
     s.kill("b");
     s.follow("b", None);
@@ -158,8 +160,8 @@ pub fn a_cancelled_wait_is_a_commit_with_a_warning(s: &mut impl Play) {
     assert!(s.rows("b").is_empty(), "the standby never had it");
 }
 
-/// A wait that was released before its backend saw the cancellation is a success without a
-/// warning (`syncrep.c`, `SyncRepWaitForLSN`: the state in shared memory is looked at first).
+/// A wait that is released before its backend sees the cancel request succeeds without a warning
+/// (`syncrep.c`, `SyncRepWaitForLSN`: the state in shared memory is checked first).
 pub fn a_release_wins_over_a_cancellation(s: &mut impl Play) {
     s.cluster(&["b"]);
     s.names("a", "ANY 1 (b)", &["b"]);
@@ -174,7 +176,7 @@ pub fn a_release_wins_over_a_cancellation(s: &mut impl Play) {
     s.thaw("a", Process::Backend(write));
     assert_eq!(s.answer(write), Outcome::Acknowledged);
 
-    // And the other way round, where nobody releases it.
+    // Without a release, the cancel request takes effect.
     s.freeze("b", Process::Receiver);
     let write = s.put_waiting("a", 2);
     s.freeze("a", Process::Backend(write));
@@ -185,7 +187,7 @@ pub fn a_release_wins_over_a_cancellation(s: &mut impl Play) {
     s.thaw("b", Process::Receiver);
 }
 
-/// A backend that is terminated while it waits ends without an answer; its commit stays
+/// A backend that is terminated while waiting exits without a reply. Its commit persists
 /// (`syncrep.c`, `SyncRepWaitForLSN`: `ProcDiePending`).
 pub fn a_terminated_wait_is_a_commit_without_an_answer(s: &mut impl Play) {
     s.cluster(&["b"]);
@@ -199,7 +201,7 @@ pub fn a_terminated_wait_is_a_commit_without_an_answer(s: &mut impl Play) {
     s.shows("b", &[1]);
 }
 
-/// A commit that waits is not visible on the primary, and is on a standby that has replayed it
+/// A waiting commit is invisible on the primary, but visible on a standby that has replayed it
 /// (`xact.c`, `RecordTransactionCommit` waits before `ProcArrayEndTransaction`).
 pub fn a_waiting_commit_shows_on_standbys_only(s: &mut impl Play) {
     s.cluster(&["b", "c"]);

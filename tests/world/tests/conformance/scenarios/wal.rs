@@ -1,15 +1,15 @@
-//! What is on the disk, what is sent, and what is there after a crash.
+//! Conformance scenarios for WAL: torn records, unflushed WAL, crash recovery and base backups.
 
 use crate::servers::{Commit, Outcome, Play, Process};
 
-/// How far into a record a tear begins: behind its header (`xlogrecord.h`: 24 bytes).
+/// Offset of a tear within a record: past its header (`xlogrecord.h`: 24 bytes).
 const INTO_RECORD: u64 = 30;
 
-/// How far before its end the record of a backup's end is torn (40 bytes, 6 of them padding).
+/// Distance of a tear from the end of the backup-end record (40 bytes, 6 of them padding).
 const INTO_LAST: u64 = 16;
 
-/// Recovery ends at the first record that is not whole. What is before it stays
-/// (`xlogreader.c`, `ValidXLogRecord`; manual, section 30.1).
+/// Recovery ends at the first incomplete record, and keeps everything before it (`xlogreader.c`,
+/// `ValidXLogRecord`; manual, section 30.1).
 pub fn a_torn_tail_ends_recovery(s: &mut impl Play) {
     s.primary("a");
     s.put("a", 1);
@@ -26,7 +26,7 @@ pub fn a_torn_tail_ends_recovery(s: &mut impl Play) {
     s.shows("a", &[1, 4]);
 }
 
-/// Records behind one that is not whole are lost too, although they are (as above).
+/// Intact records after a damaged one are lost too (`xlogreader.c`, `ValidXLogRecord`).
 pub fn a_hole_hides_what_is_behind_it(s: &mut impl Play) {
     s.primary("a");
     s.put("a", 1);
@@ -39,7 +39,7 @@ pub fn a_hole_hides_what_is_behind_it(s: &mut impl Play) {
     s.shows("a", &[1]);
 }
 
-/// A standby whose tail was torn gets it again from whom it follows (`xlogrecovery.c`,
+/// A standby whose last WAL was torn streams it again from its upstream (`xlogrecovery.c`,
 /// `WaitForWALToBecomeAvailable`).
 pub fn a_standby_fetches_a_torn_tail_again(s: &mut impl Play) {
     s.cluster(&["b"]);
@@ -74,8 +74,8 @@ pub fn unflushed_wal_is_not_sent(s: &mut impl Play) {
     s.thaw("a", Process::Flusher);
 }
 
-/// WAL that is not flushed is lost in a crash, although its commit was acknowledged: with
-/// `synchronous_commit = off` (manual, section 30.4).
+/// With `synchronous_commit = off`, a crash loses unflushed WAL although its commit was
+/// acknowledged (manual, section 30.4).
 pub fn unflushed_wal_is_lost_in_a_crash(s: &mut impl Play) {
     s.primary("a");
     s.put("a", 1);
@@ -88,8 +88,8 @@ pub fn unflushed_wal_is_lost_in_a_crash(s: &mut impl Play) {
     s.shows("a", &[1]);
 }
 
-/// A primary that crashed shows, after its recovery, commits that no standby has and that were
-/// never acknowledged, without asking anybody (manual, section 27.2.8.4).
+/// After crash recovery, a primary shows commits that no standby has and that were never
+/// acknowledged, without waiting for a standby (manual, section 27.2.8.4).
 pub fn a_restarted_primary_shows_what_it_never_acknowledged(s: &mut impl Play) {
     s.cluster(&["b"]);
     s.names("a", "ANY 1 (b)", &["b"]);
@@ -116,7 +116,7 @@ pub fn a_base_backup_is_consistent_after_its_end_only(s: &mut impl Play) {
     s.put("a", 1);
     let end = s.backup("b", "a");
     s.put("a", 2);
-    // The last record of the backup is cut.
+    // Tear the last record of the backup.
     s.tear("b", end - INTO_LAST, None);
     s.launch("b");
     s.stays("the copy accepts nobody", |s| s.runs("b") && !s.accepts("b"));
@@ -125,8 +125,8 @@ pub fn a_base_backup_is_consistent_after_its_end_only(s: &mut impl Play) {
     s.shows("b", &[1, 2]);
 }
 
-/// A base backup that is not recovered to its end is not promoted: it ends (`xlogrecovery.c` and
-/// `xlog.c`, `StartupXLOG`: "WAL ends before end of online backup").
+/// A base backup that is not recovered to its end exits instead of being promoted (`xlogrecovery.c`
+/// and `xlog.c`, `StartupXLOG`: "WAL ends before end of online backup").
 pub fn an_unfinished_base_backup_is_not_promoted(s: &mut impl Play) {
     s.primary("a");
     s.put("a", 1);
@@ -136,7 +136,7 @@ pub fn an_unfinished_base_backup_is_not_promoted(s: &mut impl Play) {
     s.stays("the copy accepts nobody", |s| s.runs("b") && !s.accepts("b"));
     s.ask_promotion("b");
     s.ends("b");
-    // A whole one is.
+    // A complete backup can be promoted.
     s.backup("c", "a");
     s.start("c").unwrap();
     assert_eq!(s.promote("c"), 2);
@@ -144,8 +144,8 @@ pub fn an_unfinished_base_backup_is_not_promoted(s: &mut impl Play) {
 }
 
 /// A standby may have written pages that need WAL up to its minimum recovery point. If that WAL is
-/// gone, it accepts nobody until it has got it again (`xlog.c`, `UpdateMinRecoveryPoint`;
-/// `xlogrecovery.c`, `CheckRecoveryConsistency`).
+/// lost, it accepts no connections until it has received it again (`xlog.c`,
+/// `UpdateMinRecoveryPoint`; `xlogrecovery.c`, `CheckRecoveryConsistency`).
 pub fn a_standby_torn_before_its_restartpoint_waits(s: &mut impl Play) {
     s.cluster(&["b"]);
     s.put("a", 1);
@@ -169,7 +169,7 @@ pub fn a_standby_torn_before_its_restartpoint_waits(s: &mut impl Play) {
     s.shows("b", &[1, 2, 3]);
 }
 
-/// A base backup can be taken from a standby; it is consistent where that standby was
+/// A base backup can be taken from a standby, and is consistent at that standby's replay LSN
 /// (`xlogbackup`, manual, section 26.3.2).
 pub fn a_base_backup_of_a_standby_is_one(s: &mut impl Play) {
     s.cluster(&["b"]);

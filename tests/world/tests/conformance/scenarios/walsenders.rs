@@ -1,9 +1,9 @@
-//! Walsenders that are stuck, or half open, and their successors; slots.
+//! Conformance scenarios for stuck and half-open walsenders, and for replication slots.
 
 use crate::servers::{Outcome, Play, Process};
 
-/// A walsender that is stopped keeps its place in the list with its old positions, even when its
-/// standby is gone (`syncrep.c`, `SyncRepGetCandidateStandbys`: shared memory decides).
+/// A stopped walsender keeps its place in the list with its old LSNs, even after its standby is
+/// gone (`syncrep.c`, `SyncRepGetCandidateStandbys`: shared memory decides).
 pub fn a_stuck_walsender_keeps_its_place(s: &mut impl Play) {
     s.cluster(&["b", "c"]);
     s.names("a", "FIRST 1 (b, c)", &["b", "c"]);
@@ -17,14 +17,14 @@ pub fn a_stuck_walsender_keeps_its_place(s: &mut impl Play) {
     assert_eq!((still.id, still.listed, still.streaming), (stuck.id, true, true));
     assert!(still.flushed < s.sender("a", "c").flushed);
 
-    // It notices that its standby is gone; c takes the place.
+    // The walsender notices that its standby is gone, and c takes its place.
     s.thaw("a", Process::Sender(stuck.id));
     assert_eq!(s.answer_with_traffic("a", write), Outcome::Acknowledged);
     assert!(s.senders("a").iter().all(|w| w.id != stuck.id));
 }
 
-/// A half-open walsender beside its successor: both have the standby's name, and `ANY 2` counts
-/// both, so that one standby is taken for two (`syncrep.c`, `SyncRepGetCandidateStandbys`).
+/// A half-open walsender and its successor both have the standby's name. `ANY 2` counts both, so
+/// one standby counts as two (`syncrep.c`, `SyncRepGetCandidateStandbys`).
 pub fn two_walsenders_of_one_standby_count_twice(s: &mut impl Play) {
     s.cluster(&["b", "c"]);
     s.names("a", "ANY 2 (b, c)", &["b", "c"]);
@@ -43,8 +43,8 @@ pub fn two_walsenders_of_one_standby_count_twice(s: &mut impl Play) {
     assert!(s.sender("a", "c").flushed < stuck.flushed, "c never had it");
 }
 
-/// The half-open walsender counts with what it heard last: for a later commit its successor alone
-/// does not make two.
+/// A half-open walsender counts only with the last LSN that it received. For a later commit, its
+/// successor alone is not enough for `ANY 2`.
 pub fn a_half_open_walsender_counts_with_its_old_position(s: &mut impl Play) {
     s.cluster(&["b", "c"]);
     s.names("a", "ANY 2 (b, c)", &["b", "c"]);
@@ -81,8 +81,8 @@ pub fn a_slot_refuses_the_successor_of_a_half_open_walsender(s: &mut impl Play) 
     assert_ne!(s.slot("a", "b").user, Some(stuck));
 }
 
-/// A slot keeps the WAL from what its standby flushed last, as long as the standby is away
-/// (`walsender.c`, `PhysicalConfirmReceivedLocation`; manual, section 27.2.6).
+/// While its standby is down, a slot retains WAL from the standby's last flush LSN (`walsender.c`,
+/// `PhysicalConfirmReceivedLocation`; manual, section 27.2.6).
 pub fn a_slot_stays_where_its_standby_left(s: &mut impl Play) {
     s.cluster(&["b"]);
     s.use_slot("b", "a");
@@ -102,9 +102,9 @@ pub fn a_slot_stays_where_its_standby_left(s: &mut impl Play) {
     s.await_that("the slot moves on", |s| s.slot("a", "b").restart > left);
 }
 
-/// WAL that a standby still needs is kept by its slot; without one it is removed, and the standby
-/// can not go on (`xlog.c`, `KeepLogSeg`; `walsender.c`: "requested WAL segment has already been
-/// removed").
+/// A slot retains the WAL that its standby still needs. Without a slot that WAL is removed, and the
+/// standby cannot continue (`xlog.c`, `KeepLogSeg`; `walsender.c`: "requested WAL segment has
+/// already been removed").
 pub fn a_slot_keeps_wal_for_a_standby_that_is_away(s: &mut impl Play) {
     s.cluster(&["b", "c"]);
     s.use_slot("b", "a");

@@ -1,4 +1,5 @@
-//! The executor: what happens at the edges of a life, of a clock, and of an instant.
+//! Edge cases of the simulation's executor: task teardown, clock changes, and ordering within one
+//! instant.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -20,7 +21,7 @@ fn run(world: &World, until: u64) {
     assert!(world.run_until(until, &mut || true));
 }
 
-/// Tells what it sees when it is dropped, and tries to start something.
+/// Records its scope and time when dropped, and tries to spawn a task.
 struct LastWords(Rc<RefCell<Vec<(ScopeId, u64)>>>);
 
 impl Drop for LastWords {
@@ -42,7 +43,7 @@ fn what_is_dropped_is_code_of_its_scope_and_starts_nothing() {
     let (a, b) = (world.machine("a", 100 * SECOND), world.machine("b", 0));
     let (victim, killer) = (world.scope(a, "victim"), world.scope(b, "killer"));
     let words = Rc::new(RefCell::new(Vec::new()));
-    // One that waits, one that was never polled, one that ends by itself, one that is aborted.
+    // One task waits, one is never polled, one completes, and one is aborted.
     for n in 0..4 {
         let held = LastWords(words.clone());
         let task = world.spawn(victim, async move {
@@ -67,8 +68,8 @@ fn what_is_dropped_is_code_of_its_scope_and_starts_nothing() {
     run(&world, 2 * SECOND);
     let mut words = words.borrow().clone();
     words.sort_unstable();
-    // The one that ended and the one that was aborted did so while the scope lived, and started
-    // something each. The others did not.
+    // The completed and the aborted task were dropped while the scope was alive, so each spawned a
+    // task. The others did not.
     let started = words.iter().filter(|w| w.0 == ScopeId::WORLD).count();
     assert_eq!(started, 2);
     words.retain(|w| w.0 != ScopeId::WORLD);
@@ -96,7 +97,7 @@ fn a_scope_that_is_killed_in_its_own_poll_is_dropped_at_its_wait() {
         pending::<()>().await;
     });
     assert_eq!(world.block_on(task), Err(JoinError::Killed));
-    // Nothing waited before the last line: a sleep of nothing is over.
+    // A zero-length sleep completes immediately, so the task first waits on its last line.
     assert_eq!(after.get(), 3);
     assert_eq!(words.borrow().len(), 1);
     assert_eq!(world.tasks(), 0);
@@ -117,7 +118,7 @@ fn ends_are_heard_and_wakers_of_the_dead_do_nothing() {
     let other = world.spawn(other, async move {
         assert_eq!(rx.recv().await, Some(1));
         let ended = rx.recv().await;
-        // Its waker is that of a dead task, whose place somebody else has by now.
+        // The waker belongs to a dead task, whose slot has been reused by now.
         let refused = tx2.send(2).await;
         (ended, refused.is_err(), exec::now())
     });
@@ -207,13 +208,13 @@ fn timers_follow_their_clock_when_it_changes_under_them() {
     run(&world, 15 * SECOND);
     exec::jump_boot(machine, seconds(60));
     run(&world, 16 * SECOND);
-    // The jump wakes two at once, in any order.
+    // The jump wakes two tasks at once, in any order.
     let mut woken = woken.take();
     woken.sort_unstable();
     assert_eq!(woken, [(10, 7_500), (20, 15_000), (30, 15_000)]);
 }
 
-/// As tokio's timers, which run on CLOCK_MONOTONIC.
+/// Models tokio's timers, which use `CLOCK_MONOTONIC`.
 #[test]
 fn timers_may_stop_in_suspend() {
     let options = Options { timers_stop_in_suspend: true, ..Options::default() };
@@ -258,7 +259,7 @@ fn timers_may_be_late_and_tasks_may_stall() {
     assert!((5..50).contains(&stalled), "{stalled}");
 }
 
-/// The order in which five tasks take their turns.
+/// Returns the order in which five tasks run.
 fn turns(seed: u64, options: Options) -> Vec<u32> {
     let world = World::with_options(seed, options);
     let scope = world.scope(world.machine("a", 0), "daemon");
@@ -314,7 +315,7 @@ fn worlds_on_threads_do_not_meet() {
     }
 }
 
-/// A waker of one world that is woken in another of the same thread.
+/// A waker of one world is woken from another world on the same thread.
 #[test]
 fn worlds_on_one_thread_do_not_meet_either() {
     let outer = World::new(1);

@@ -1,4 +1,4 @@
-//! Commits that wait for standbys.
+//! Tests of commits that wait for synchronous standbys.
 
 use std::time::Duration;
 
@@ -41,7 +41,7 @@ fn first_waits_for_the_first_that_are_there() {
     let mut harness = fleet(&["b", "c"]);
     harness.synchronous("a", Some(SyncNames::first(1, ["b", "c"])));
     harness.cut("a", "b");
-    // The confirmation of another releases nothing while the first is there.
+    // Another standby's acknowledgment releases nothing while the first is connected.
     let client = harness.connect("a").unwrap();
     let ticket = harness.write(&client, 1).unwrap();
     assert_eq!(harness.outcome(ticket), None);
@@ -100,8 +100,8 @@ fn another_list_releases_nobody_until_a_confirmation_comes() {
 
 #[test]
 fn a_walsender_counts_by_the_settings_that_it_has_read() {
-    // From ANY 1 (b, c) to ANY 2 (b, c), and the walsender of b has not read it: with the priority
-    // that c has published, its own confirmation is enough for it.
+    // The setting changes from ANY 1 (b, c) to ANY 2 (b, c) while b's walsender is stuck. Under the
+    // old setting, b's own acknowledgment would be enough for it.
     let mut harness = synchronous_fleet(&["b", "c"], 1);
     harness.stick("a", "b", true);
     harness.synchronous("a", Some(SyncNames::any(2, ["b", "c"])));
@@ -120,8 +120,8 @@ fn a_stuck_walsender_goes_on_counting_with_what_it_has_published() {
     let mut harness = synchronous_fleet(&["b", "c"], 2);
     assert_eq!(harness.put("a", 1), ACKED);
     harness.stick("a", "b", true);
-    // Gone from the names, it is still in shared memory with a priority: c alone must confirm, and
-    // what b has published is no newer than the last commit.
+    // b is no longer listed, but still has a priority in shared memory. c alone must acknowledge,
+    // and b's published LSN is no newer than the last commit.
     harness.synchronous("a", Some(SyncNames::any(1, ["c"])));
     assert_eq!(harness.walsender("a", "b").unwrap().priority, 1);
     assert_eq!(harness.put("a", 2), ACKED);
@@ -180,8 +180,8 @@ fn a_hung_disk_holds_commits_and_nothing_else() {
 
 #[test]
 fn the_standby_says_what_it_has_before_it_is_sent_anything() {
-    // A member whose own log goes further than the primary's confirms what it was never sent: its
-    // first words are how far it is, and the primary believes positions.
+    // A member whose WAL extends past the primary's acknowledges commits that it was never sent:
+    // its first reply reports its own LSN, and the primary trusts LSNs.
     let mut harness = synchronous_fleet(&["b", "c"], 1);
     assert_eq!(harness.put("a", 1), ACKED);
     harness.cut("a", "c");
@@ -190,7 +190,7 @@ fn the_standby_says_what_it_has_before_it_is_sent_anything() {
         assert_eq!(harness.put("a", value), ACKED);
     }
     harness.kill_all("a");
-    // c takes over with less, and a comes back as its standby with more.
+    // c is promoted with less WAL, and a returns as its standby with more.
     assert!(harness.promote("c"));
     harness.synchronous("c", Some(SyncNames::any(1, ["a", "b"])));
     harness.create_slot("c", "slot_a").unwrap();

@@ -1,4 +1,4 @@
-//! Ends of servers, and what is there afterwards.
+//! Tests of shutdowns, crashes and the guard's timer, and of the data that survives them.
 
 use std::time::Duration;
 
@@ -42,7 +42,7 @@ fn restart_after_crash_opens_by_itself() {
 
 #[test]
 fn a_torn_tail_ends_at_the_last_whole_record() {
-    // Row 1 is flushed; row 2 is written, but the disk hangs: then the machine goes.
+    // Row 1 is flushed. Row 2 is written, but the disk hangs. Then the host crashes.
     for (survive, rows) in [(0, vec![1]), (1, vec![1]), (2, vec![1, 2])] {
         let mut harness = fleet(&[]);
         assert_eq!(harness.put("a", 1), ACKED);
@@ -164,7 +164,7 @@ fn a_fast_stop_waits_until_the_standbys_have_all() {
     harness.stop("a", Mode::Fast);
     assert!(!harness.is_running("a"));
     assert_eq!(harness.control("a").state, State::ShutDown);
-    // The standby has the shutdown checkpoint, so that the old primary can follow it.
+    // The standby has the shutdown checkpoint, so the old primary can follow it.
     assert!(harness.promote("b"));
     harness.create_slot("b", "slot_a").unwrap();
     harness.follow("a", "b", Some("slot_a"));
@@ -316,7 +316,7 @@ fn a_stopped_postmaster_answers_no_new_connection() {
 
 #[test]
 fn nothing_is_due_of_who_is_held_up() {
-    // A standby that stops, and has one of its own that does not answer.
+    // A standby that is paused or shutting down must have no overdue event.
     let mut harness = fleet(&["b"]);
     harness.unfollow("b");
     harness.advance(Duration::from_millis(150));

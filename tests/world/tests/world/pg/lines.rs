@@ -1,4 +1,4 @@
-//! Timelines: promotion, and who may follow whom.
+//! Tests of timelines: promotion, and which servers a standby can follow.
 
 use std::time::Duration;
 
@@ -43,7 +43,8 @@ fn two_standbys_take_the_same_number() {
 
 #[test]
 fn a_server_of_an_equal_number_is_followed_whoever_wrote_it() {
-    // Two forks with one number: the standby's rows are nobody's, and the commit counts.
+    // Two forks with the same timeline ID: the standby's rows match neither server, yet its
+    // acknowledgment counts.
     let mut harness = fleet(&["b", "c"]);
     harness.kill_all("a");
     assert!(harness.promote("b") && harness.promote("c"));

@@ -1,4 +1,4 @@
-//! Copies and rewinds.
+//! Tests of base backups and rewinds.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::fleet;
 const ACKED: Option<Outcome> = Some(Outcome::Acknowledged);
 const SOON: Duration = Duration::from_secs(3);
 
-/// a and b have both written since they parted: b is on timeline 2, a is stopped.
+/// Sets up a primary `a` with a row that its partitioned standby `b` lacks.
 fn parted() -> Harness {
     let mut harness = fleet(&["b"]);
     assert_eq!(harness.put("a", 1), ACKED);
@@ -48,7 +48,7 @@ fn a_rewind_takes_back_what_nobody_else_has() {
 #[test]
 fn a_rewind_before_the_first_checkpoint_does_nothing() {
     let mut harness = parted();
-    // The checkpoint after the promotion takes its time.
+    // The checkpoint after the promotion is slow.
     let slow = quorate_world::pg::Span::millis(60_000, 60_000);
     harness.pace("b", quorate_world::pg::Pace { spread: slow, ..Default::default() });
     assert!(harness.promote("b"));
