@@ -1,4 +1,4 @@
-# Everything that is done around the build. `make` alone lists it.
+# Build, test, benchmark and packaging tasks. `make` lists them.
 
 SHELL := /bin/bash
 
@@ -6,18 +6,16 @@ SHELL := /bin/bash
 export CARGO_TARGET_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/quorate/target
 # Profile of the test runner; .ci/run sets it to ci.
 NEXTEST_PROFILE ?= default
-# One test more than there are cores: those with clusters, which run in pairs, wait more than they compute.
+# One more test than there are cores: cluster tests run in pairs and spend much of their time waiting.
 export NEXTEST_TEST_THREADS ?= $(shell echo $$(($$(nproc) + 1)))
 # rustup's directory is not on the path of every shell.
 export PATH := $(PATH):$(HOME)/.cargo/bin
 
-# Cargo compiles shared dependencies again for each choice of packages, so that there are only two: the packages with
-# the feature `mutants`, with which the product does not compile, and all others.
-WITH_MUTANTS := quorate-model quorate-sim quorate-world
-MUTANTS := $(addprefix -p ,$(WITH_MUTANTS))
-OTHERS := --workspace $(addprefix --exclude ,$(WITH_MUTANTS))
+# Cargo compiles shared dependencies again for each selection of packages, so every test target selects all.
+ALL := --locked --workspace
+LINT_FEATURES := --features quorate-fuzz/engine,quorate/otel
 
-# Rules that the model checker does not know, and whose lack a simulation finds within a few plans.
+# Rules that the model checker does not cover, and whose absence the simulator finds within a few seeds.
 QUICK_MUTANTS := names-after-promotion walsenders-not-refreshed grant-is-lease followed-epoch-counts timeline-not-epoch \
 	record-not-synced reopens-after-crash death-is-proof guard-not-armed guard-counts-monotonic follows-diverged \
 	opens-with-newest counting-member-leaves asks-one-controller peer-missing promise-forgotten promise-not-kept \
@@ -27,27 +25,27 @@ QUICK_MUTANTS := names-after-promotion walsenders-not-refreshed grant-is-lease f
 SCRIPTS := $(wildcard scripts/*.sh) $(wildcard packaging/*.sh) $(wildcard packaging/debian/*) \
 	$(wildcard tests/*/*.sh) .ci/run
 
-.PHONY: help setup native build release demo demo-stop clean-demo test test-simulated test-majors test-s3 test-upgrade verify fix bench compare chaos differential marathon storm model sim mutants teeth fuzz install deb
+.PHONY: help setup native build release demo demo-stop clean-demo check lint test test-simulated test-majors test-s3 test-upgrade verify fix bench compare chaos differential marathon storm model sim mutants teeth fuzz install deb
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
 
-setup: ## install what is missing for everything below: Debian packages, cargo-nextest
+setup: ## install missing prerequisites: Debian packages, cargo-nextest
 	scripts/setup.sh
 
-native: ## compile RocksDB: some minutes, once a machine
+native: ## compile RocksDB: a few minutes, once per machine
 	scripts/native.sh
 
 build: native ## build hanode and hactl for development
 	cargo build --locked --bins
 
-release: native ## build hanode and hactl, optimised
+release: native ## build hanode and hactl, optimized
 	cargo build --locked --release --bins
 
-demo: ## start, or go on with, a cluster of three nodes on this machine
-	@echo "==> 1 of 4: what is missing on this machine"
+demo: ## start or resume a cluster of three nodes on this machine
+	@echo "==> 1 of 4: prerequisites"
 	scripts/setup.sh build run
-	@echo "==> 2 of 4: RocksDB; about four minutes on two cores, once a machine"
+	@echo "==> 2 of 4: RocksDB; about four minutes on two cores, once per machine"
 	scripts/native.sh
 	@echo "==> 3 of 4: Quorate and its other dependencies; about four minutes the first time"
 	cargo build --locked --bins
@@ -60,34 +58,35 @@ demo-stop: ## stop the demo, keep its data
 clean-demo: ## stop the demo, remove its data
 	scripts/clean-demo.sh
 
-# Examples are not built for the tests, since clippy checks them. All is built first: no compiler shares the disk with
-# a cluster.
+check: export PROPTEST_RNG_SEED ?= 1
+check: native lint ## the quick loop: format, clippy, and every test that starts no PostgreSQL server
+	cargo nextest run $(ALL) --profile check
+
+# Everything is built first, so that no compiler competes with a cluster for the disk.
 test: export PROPTEST_RNG_SEED ?= 1
-test: ## everything that a change has to pass: what is missing is installed, lints, all tests
+test: ## everything a change has to pass: installs what is missing, then lints and all tests
 	scripts/setup.sh build
 	scripts/beside.sh native scripts/setup.sh
 	$(MAKE) verify
-	cargo nextest run --locked $(OTHERS) --no-run
-	cargo test --locked $(MUTANTS) --tests --no-run
-	scripts/beside.sh test-simulated cargo nextest run --locked --profile $(NEXTEST_PROFILE) $(OTHERS)
-	cargo nextest run --locked --profile $(NEXTEST_PROFILE) $(MUTANTS) --tests
-	cargo test --locked --doc $(OTHERS)
+	cargo nextest run $(ALL) --no-run
+	scripts/beside.sh test-simulated cargo nextest run $(ALL) --profile $(NEXTEST_PROFILE)
+	cargo test $(ALL) --doc
 
-# Simulator and model checker as their tests build them: `cargo run` would build them again, with fewer features of
-# their dependencies. All of it is bounded by seeds and states, so it can wait for a processor.
+# Uses the programs that the test build produced: `cargo run` would compile them again with other features.
+# Seeds and state counts bound every step, so it can run at idle priority.
 test-simulated: SIM = $(CARGO_TARGET_DIR)/debug/quorate-sim
 test-simulated: MODEL = $(CARGO_TARGET_DIR)/debug/quorate-model
 test-simulated: ## the part of `make test` that runs model checker and simulator
-	cargo test --locked $(MUTANTS) --tests --no-run
+	cargo test $(ALL) --tests --no-run
 	$(MODEL) quick
-	$(SIM) regressions crates/sim/regressions
+	$(SIM) regressions tests/sim/regressions
 	for profile in all data control crashes operator jobs members; do \
 		$(SIM) run --seeds 12 --verify --profile $$profile \
 			--out $(CARGO_TARGET_DIR)/sim-plans || exit 1; done
 	for profile in failsafe early; do \
 		$(SIM) run --seeds 8 --verify --profile $$profile \
 			--out $(CARGO_TARGET_DIR)/sim-plans || exit 1; done
-		$(SIM) run --seeds 6 --verify --profile degraded --out $(CARGO_TARGET_DIR)/sim-plans
+	$(SIM) run --seeds 6 --verify --profile degraded --out $(CARGO_TARGET_DIR)/sim-plans
 	for profile in settings data rude operator failsafe early witnesses; do \
 		$(SIM) run --seeds 8 --fast --profile $$profile \
 			--out $(CARGO_TARGET_DIR)/sim-plans || exit 1; done
@@ -98,32 +97,33 @@ test-majors: setup native ## run the tests that start servers against other majo
 
 # The same packages as `make test`, so that nothing is compiled again.
 test-s3: native ## run the backup path against a real S3 server: MinIO, which is fetched if necessary
-	minio=$$(scripts/get-minio.sh) && MINIO_BIN=$$minio cargo nextest run --locked --profile $(NEXTEST_PROFILE) \
-		$(OTHERS) --run-ignored only --no-tests fail -E 'test(/(^|::)minio::/)'
+	minio=$$(scripts/get-minio.sh) && MINIO_BIN=$$minio cargo nextest run $(ALL) --profile $(NEXTEST_PROFILE) \
+		--run-ignored only --no-tests fail -E 'test(/(^|::)minio::/)'
 
-test-upgrade: setup native ## build the released version, and upgrade its cluster node by node under load
+test-upgrade: setup native ## build each release, and upgrade its cluster node by node under load
 	scripts/upgrade-test.sh
 
-verify: ## check format, lints, documentation and scripts; never writes to the checkout
+lint: ## check format and run clippy
 	cargo fmt --all --check
-	cargo clippy --locked $(OTHERS) --features quorate-fuzz/engine,quorate/otel --all-targets -- -D warnings
-	cargo clippy --locked $(MUTANTS) --all-targets -- -D warnings
-	RUSTDOCFLAGS="-D warnings" cargo doc --locked --no-deps $(OTHERS) --features quorate-fuzz/engine,quorate/otel
+	cargo clippy $(ALL) $(LINT_FEATURES) --all-targets -- -D warnings
+
+verify: lint ## also check the API documentation and the scripts; never writes to the checkout
+	RUSTDOCFLAGS="-D warnings" cargo doc $(ALL) $(LINT_FEATURES) --no-deps
 	@if command -v shellcheck >/dev/null; then \
 		echo shellcheck $(SCRIPTS); shellcheck -x $(SCRIPTS); \
 	else echo "shellcheck is not installed: scripts are not checked"; fi
 
-fix: ## mend format and what clippy can mend
-	cargo clippy --locked --all-targets --fix --allow-dirty --allow-staged
+fix: ## apply rustfmt and clippy's automatic fixes
+	cargo clippy $(ALL) --all-targets --fix --allow-dirty --allow-staged
 	cargo fmt --all
 
-# Ends with an error if an acknowledged row is lost, two servers take writes, or it does not heal.
+# Fails if an acknowledged row is lost, two servers accept writes, or the cluster does not recover.
 chaos: SEED := $(shell date +%s)
 chaos: setup native ## a cluster under faults of all kinds, drawn from SEED, for MINUTES=10; NODES=3, UPGRADE=1, FAULTS="WalDamaged RepliesSlow"
 	mkdir -p $(CARGO_TARGET_DIR)/chaos/$(SEED)
 	$(if $(UPGRADE),QUORATE_CHAOS_RELEASED=$$(scripts/released.sh)) QUORATE_CHAOS_NODES=$(or $(NODES),3) \
 		QUORATE_CHAOS_FAULTS="$(FAULTS)" QUORATE_CHAOS_SEED=$(SEED) QUORATE_CHAOS_SECONDS=$$(($(or $(MINUTES),10) * 60)) \
-		QUORATE_CHAOS_OUT=$(CARGO_TARGET_DIR)/chaos/$(SEED) cargo test --locked $(OTHERS) --test it -- \
+		QUORATE_CHAOS_OUT=$(CARGO_TARGET_DIR)/chaos/$(SEED) cargo test $(ALL) --test it -- \
 		--exact cluster::chaos::it_survives_and_heals --nocapture
 	@if command -v elle-cli >/dev/null; then elle-cli --model list-append $(CARGO_TARGET_DIR)/chaos/$(SEED)/history.edn; \
 	else echo "elle-cli is not installed: the lists were checked by the test alone"; fi
@@ -131,14 +131,14 @@ chaos: setup native ## a cluster under faults of all kinds, drawn from SEED, for
 
 differential: setup native ## compare the proxy's ports with PostgreSQL: SEEDS=300 programs from FROM=1 on, or one SEED=n; PORT=pool
 	QUORATE_DIFFERENTIAL_SEEDS=$(or $(SEEDS),300) QUORATE_DIFFERENTIAL_FROM=$(FROM) QUORATE_DIFFERENTIAL_SEED=$(SEED) \
-		QUORATE_DIFFERENTIAL_FEATURES=$(FEATURES) cargo test --locked $(OTHERS) --test differential -- --nocapture $(PORT)
+		QUORATE_DIFFERENTIAL_FEATURES=$(FEATURES) cargo test $(ALL) --test differential -- --nocapture $(PORT)
 
-marathon: setup native ## SWITCHOVERS=500 in a row under load: says what grows with them
-	QUORATE_SWITCHOVERS=$(or $(SWITCHOVERS),500) cargo test --locked $(OTHERS) --test it -- \
+marathon: setup native ## SWITCHOVERS=500 in a row under load: reports resources that grow
+	QUORATE_SWITCHOVERS=$(or $(SWITCHOVERS),500) cargo test $(ALL) --test it -- \
 		--exact cluster::marathon::switchovers_leave_nothing_behind --ignored --nocapture
 
-storm: setup native ## MINUTES=60 of busy processors, a busy disk, 2,000 sessions and backups: no false alarm
-	ulimit -n 8192 && QUORATE_STORM_MINUTES=$(or $(MINUTES),60) cargo test --locked $(OTHERS) --test it -- \
+storm: setup native ## MINUTES=60 of CPU and disk load, 2,000 sessions and backups; expects no failover
+	ulimit -n 8192 && QUORATE_STORM_MINUTES=$(or $(MINUTES),60) cargo test $(ALL) --test it -- \
 		--exact cluster::storm::load_is_no_failure --ignored --nocapture
 
 model: ## explore the protocol exhaustively within its larger bounds: about half an hour, 2 GB
@@ -149,24 +149,24 @@ sim: ## run production code in a simulated world: SEEDS=n seeds from FROM=n on, 
 ifdef SEED
 	$(CARGO_TARGET_DIR)/sim/quorate-sim replay --seed $(SEED) --profile $(or $(PROFILE),all) $(if $(FAST),--fast)
 else
-	$(CARGO_TARGET_DIR)/sim/quorate-sim regressions crates/sim/regressions
+	$(CARGO_TARGET_DIR)/sim/quorate-sim regressions tests/sim/regressions
 	$(CARGO_TARGET_DIR)/sim/quorate-sim run --seeds $(or $(SEEDS),100) --from $(or $(FROM),1) \
 		--jobs $(or $(JOBS),2) --profile $(or $(PROFILE),all) $(if $(FAST),--fast) $(if $(VERIFY),--verify) \
 		--out $(CARGO_TARGET_DIR)/sim-plans
 endif
 
-mutants: ## leave out one rule of the protocol after the other, and see how soon a simulation finds it
+mutants: ## disable one protocol rule at a time, and report how soon the simulator notices
 	cargo build --locked --profile sim -p quorate-sim
 	$(CARGO_TARGET_DIR)/sim/quorate-sim mutants --seeds-max $(or $(SEEDS),300) --jobs $(or $(JOBS),2) \
 		$(if $(ONLY),--only $(ONLY))
 
-# Its released name.
+# The former name of `mutants`.
 teeth: mutants
 
-fuzz: setup ## feed production code with inputs that nobody would write: TIME=60 seconds a target
+fuzz: setup ## fuzz the parsers, messages and stores: TIME=60 seconds per target
 	scripts/fuzz.sh $(or $(TIME),60) $(TARGETS)
 
-bench: ## run the benchmarks, optimised, beside the peers, which are installed
+bench: ## run the optimized benchmarks, and install the tools they are compared with
 	scripts/setup.sh build run bench
 	scripts/native.sh
 	barman=$$(scripts/barman.sh) && PATH=$$PATH:$$barman cargo bench --locked
